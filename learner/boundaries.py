@@ -99,17 +99,22 @@ class BoundaryHandler:
         began, self._recorder.has_data = self._link.now(), has_data
         try:
             while not (self.finished or self.preempted):
-                pending = self._lockstep.boundary()
-                resumes_training = has_data and not pending.is_over
-                keeps_waiting = not (resumes_training or pending.preempted)
-                # In a mesh, a boundary has tokens if another rank has taken a step.
-                self.handle(pending, is_idle=keeps_waiting and pending.tokens is None)
-                self._link.wake()
+                keeps_waiting = self.handle_idle()
                 self._link.mailbox.idle(IDLE_SECONDS)
                 if not keeps_waiting:
                     return
         finally:
             self._recorder.timer.leave_out(self._link.now() - began)
+
+    def handle_idle(self) -> bool:
+        """Handle one boundary of `wait_for_end`. Returns False if the learner resumes training or is preempted."""
+        pending = self._lockstep.boundary()
+        resumes_training = self._recorder.has_data and not pending.is_over
+        keeps_waiting = not (resumes_training or pending.preempted)
+        # In a mesh, a boundary has tokens if another rank has taken a step.
+        self.handle(pending, is_idle=keeps_waiting and pending.tokens is None)
+        self._link.wake()
+        return keeps_waiting
 
     def mirror_steps(self) -> None:
         """Count the steps of the ranks that still have data. The training thread waits in model.join() meanwhile."""

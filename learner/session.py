@@ -359,7 +359,7 @@ class Session:
         Returns:
             True while the run continues. False once it has finished; the model then holds the final global weights.
             With `leave_on_sigterm`, also False after SIGTERM; `preempted` is then True.
-            If the run's first learner declared a length, the last call blocks until the final weights arrive.
+            The run's last call blocks until the final weights arrive.
 
         Raises:
             SettingError: An argument is invalid, or the set of trained parameters changed after join().
@@ -400,9 +400,13 @@ class Session:
 
         # 3. After the run's last step, wait for the final model.
         if pending.is_over:
-            self._boundaries.wait_for_end(has_data=True)
+            self._wait_for_end()
         self._settle_sigterm()
         return not (self.finished or self.preempted)
+
+    def _wait_for_end(self) -> None:
+        """Block after the run's last step. The simulator overrides this, because its event loop must not block."""
+        self._boundaries.wait_for_end(has_data=True)
 
     def log(self, metrics: Mapping[str, float | Tensor] | None = None, /, **values: float | Tensor) -> None:
         """Report metrics, such as an evaluation loss, to the run's dashboard, Prometheus and TensorBoard.

@@ -58,8 +58,7 @@ class StepRecorder:
     def end_call(self) -> None:
         """Start timing the next step."""
         # The second step is the first that is timed. A short run may be over before the next heartbeat would report it.
-        length = self._link.me.length
-        if self._counters.now.steps == 2 and length and length.steps:
+        if self._counters.now.steps == 2:
             self._link.wake()
         self.timer.leave(self._link.now())
 

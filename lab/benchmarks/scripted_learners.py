@@ -50,10 +50,13 @@ class ScriptedLearner:
         self._unsent: Delta | None = None
         self._started_at = time.monotonic()
         """The reported steps follow the clock, because the syncer checks step times against them."""
+        self._slot = 0
+        """The newest slot, which it reports as the global step. That is exact if H = P."""
         self.has_joined = False
 
     def answer(self, call: Call, chunks: list[dict[str, Any]]) -> None:
         self._steps += 1
+        self._slot = max(self._slot, call.slot)
         fields = self._me | {
             "epoch": call.epoch,
             "slot": call.slot,
@@ -101,6 +104,7 @@ class ScriptedLearner:
                 inner_seconds=0.0,
                 session_seconds=0.0,
                 since_first_step_seconds=0.0,
+                t=self._slot,
             )
         )
 

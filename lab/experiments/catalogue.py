@@ -11,7 +11,7 @@ from decoupled_diloco.common.errors import SettingError
 
 from . import workloads
 from .ablations import Ablation, Moments
-from .methods import LEAD_STEPS, Cell
+from .methods import Cell
 from .suite_types import NOT_FLATTENED, SMALL, Contrast, Suite, T
 
 MEDIUM = TaskSettings(layers=2, width=64, sequence_length=64, batch_sequences=4, inner_lr=0.012)
@@ -20,6 +20,8 @@ NESTEROV: Mapping[str, Any] = {"outer_lr": 0.7, "outer_momentum": 0.9, **NOT_FLA
 """The outer step of DiLoCo (arXiv 2311.08105)."""
 TUNED_NESTEROV: Mapping[str, Any] = {"outer_lr": 1.0, "outer_momentum": 0.5, "codec_up": "bf16", "codec_down": "bf16"}
 """The best of six pairs of outer rate (0.7 to 1.4) and momentum (0.3 to 0.9), on the tuning seed of `speedup`."""
+STARTUP_STEPS = 3
+"""The steps of a virtual run that are in no cycle: two before the first round, and `OVERRUN_STEPS`."""
 H_24: Mapping[str, Any] = {"sync_every": 24}
 FAST_LINK: Mapping[str, Any] = {"sync_every": 3, "adopt": "rebase"}
 
@@ -127,7 +129,7 @@ def _intervals(name: str) -> Suite:
     cells: list[Cell] = []
     for sync_every, rounds, rate in ((24, 3, 0.012), (96, 10, 0.006), (384, 5, 0.006)):
         label, settings = f"H={sync_every}, {rounds} rounds", {"sync_every": sync_every}
-        ours = _methods(replace(SMALL, inner_lr=rate), 4, sync_every * rounds + LEAD_STEPS)["Decoupled"]
+        ours = _methods(replace(SMALL, inner_lr=rate), 4, sync_every * rounds + STARTUP_STEPS)["Decoupled"]
         cells += [
             replace(ours, name=label, settings=settings),
             replace(ours, name=f"{label}, without flattening", settings={**settings, **NOT_FLATTENED}),
@@ -144,7 +146,7 @@ def _intervals(name: str) -> Suite:
 
 def _momentum(name: str) -> Suite:
     task = replace(SMALL, batch_sequences=2, inner_lr=0.003)
-    steps = 200 * 24 + LEAD_STEPS
+    steps = 200 * 24 + STARTUP_STEPS
     plain = Cell(name="no momentum", method="decoupled", learners=8, steps=steps, task=task, settings=H_24)
     variants = (
         replace(plain, name="momentum 0.3", settings={**H_24, "outer_momentum": 0.3}),
@@ -176,7 +178,7 @@ def _default_model(name: str) -> Suite:
 
 def _long_run(name: str) -> Suite:
     task = replace(SMALL, batch_sequences=2, inner_lr=0.003)
-    ours = Cell(name="defaults", method="decoupled", steps=500 * 24 + LEAD_STEPS, task=task, settings=H_24)
+    ours = Cell(name="defaults", method="decoupled", steps=500 * 24 + STARTUP_STEPS, task=task, settings=H_24)
     plain = replace(ours, name="without flattening", settings={**H_24, **NOT_FLATTENED})
     return Suite(
         name=name,
@@ -229,8 +231,6 @@ def _wan(name: str) -> Suite:
         replace(base, name=f"2 near, 1 {kind}", learners=3, cluster={"machines": f"3:{machine}"})
         for kind, machine in thirds.items()
     ]
-    # equal_time assumes fragments of one size. The larger real ones keep the thin uplink busy for longer at the end.
-    added = [replace(cell, steps=T - 6) if cell.name.endswith("thin") else cell for cell in added]
     return Suite(
         name=name,
         asks="Does a far, slow, thin or preempted learner improve the model that two near ones train in the same time?",

@@ -41,9 +41,9 @@ REVISION = 4
 """Increase this when a method changes, so that older results are ignored."""
 NETWORK_REVISION = 5
 """Increase this when virtual runs change. Only the results of the method `decoupled` are then ignored."""
-LEAD_STEPS = 3
-"""Inner steps that the learners of a virtual run take in addition to its T, before the first round opens and while the
-last rounds drain. T is shortened by this much, so that all methods take the same number of steps."""
+OVERRUN_STEPS = 1
+"""The other learners have begun one more step when they hear of the pacer's last. A virtual run is shortened by this
+much, so that equal learners take no more steps, and no more time, than in the other methods."""
 _TIMING = {"late", "late_seconds", "step_seconds", "chips", "slowest", "stragglers", "latency_seconds", "megabit"}
 USES: Mapping[Method, Collection[str]] = {
     "data-parallel": _TIMING,
@@ -327,7 +327,7 @@ def _delta(public: Tensor, theta: Tensor, settings: RunSettings) -> Tensor:
 def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
     """Run the production syncer and learners in a virtual cluster."""
     plan, failures, settings = cell.cluster_plan(), FailureModel(**cell.failures), cell.run_settings(seed)
-    settings = replace(settings, steps=max(1, settings.steps - LEAD_STEPS))
+    settings = replace(settings, steps=max(1, settings.steps - OVERRUN_STEPS))
     if cell.equal_tokens:
         settings = replace(settings, steps=_steps_for_equal_tokens(plan, failures, settings, task))
     elif cell.equal_time:

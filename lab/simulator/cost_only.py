@@ -11,7 +11,7 @@ from decoupled_diloco.common.tensors.fragments import Fragment
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.protocol.public_model import PublicModel
 from decoupled_diloco.learner.state.counters import Counters, Counts
-from decoupled_diloco.learner.state.mailbox import Arrival, Capture, Joined, TrainingStatus, UnmergedWork
+from decoupled_diloco.learner.state.mailbox import Arrival, Boundary, Capture, Joined, TrainingStatus, UnmergedWork
 from decoupled_diloco.learner.state.timing import StepTimer
 from decoupled_diloco.syncer.model.global_model import MergeResult
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
@@ -125,20 +125,30 @@ class CountingTrainee:
         self._share = share
 
     def end_step(self) -> bool:
-        self._counters.count(max(1, round(self._share * self._tokens)))
+        tokens = max(1, round(self._share * self._tokens))
+        self._counters.count(tokens)
         self._timer.enter(self._link.now())
         self._timer.leave(self._link.now())
+        return self._handle(self._mailbox.boundary(tokens), is_idle=False)
+
+    def idle(self, seconds: float) -> bool:
+        self._timer.leave_out(seconds)
         pending = self._mailbox.boundary()
+        return self._handle(pending, is_idle=pending.is_over)
+
+    def _handle(self, pending: Boundary, *, is_idle: bool) -> bool:
         if pending.failure is not None:
             raise pending.failure
         for arrival in pending.arrivals:
             self._adopt(arrival, reset=pending.reset)
-        self._report()
-        answered = [call for call in pending.calls if self._counters.may_answer(call)]
+        self._report(is_idle=is_idle)
+        answered = [call for call in pending.calls if self._counters.may_answer(call, is_idle=is_idle)]
         for call in answered:
             self._mailbox.put_capture(self._capture(call))
         self._finished = pending.final is not None
-        if answered or self._finished:  # like a session: the time of a report depends on it
+        is_first_timed_step = self._counters.now.steps == 2
+        has_news = answered or self._finished or is_idle or is_first_timed_step
+        if has_news:  # like a session: the time of a report depends on it
             self._link.wake()
         return not (self._finished or pending.preempted)
 
@@ -165,6 +175,7 @@ class CountingTrainee:
         self._public[arrival.fragment] = arrival.public
         self._counters.adopted(arrival.fragment, arrival.public.version, kept)
 
-    def _report(self) -> None:
+    def _report(self, *, is_idle: bool = False) -> None:
         counters = self._counters
-        self._mailbox.post_status(TrainingStatus(counters.now, self._timer.times, None, counters.versions))
+        remaining = counters.unmerged() if is_idle else None
+        self._mailbox.post_status(TrainingStatus(counters.now, self._timer.times, None, counters.versions, remaining))

@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 
 from decoupled_diloco.common.config import LearnerConfig, ScriptLength
 from decoupled_diloco.common.numerics import generator
+from decoupled_diloco.learner.boundaries import IDLE_SECONDS
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.session import Session
@@ -26,6 +27,8 @@ Result = TypeVar("Result")
 EXACT_SECONDS = 2**-10
 """Joins last a multiple of this, which floats hold exactly. Otherwise a rounding error would make a learner of exactly
 half the typical speed slower than that, and no grace window would wait for it."""
+POLLS_PER_STEP = 16
+"""Limits how often an idle learner looks for calls. With long steps, the real rate would slow the simulation down."""
 
 
 class Trainee(Protocol):
@@ -37,8 +40,24 @@ class Trainee(Protocol):
     def end_step(self) -> bool:
         """End the inner step and its boundary. Returns False once the run is over or the learner is preempted."""
 
+    def idle(self, seconds: float) -> bool:
+        """Handle a boundary without a step, after waiting `seconds` for the final model. Returns like `end_step`."""
+
     def close(self) -> None:
         """Leave the run."""
+
+
+class PolledSession(Session):
+    """A session whose last step does not block. Its owner calls `idle` until the final model has arrived."""
+
+    def _wait_for_end(self) -> None:
+        pass
+
+    def idle(self, seconds: float) -> bool:
+        """See `Trainee.idle`."""
+        self._recorder.timer.leave_out(seconds)
+        self._boundaries.handle_idle()
+        return not (self.finished or self.preempted)
 
 
 class PartialBatches:
@@ -60,7 +79,7 @@ class TaskTrainee:
     def __init__(self, link: SessionLink, joined: Joined, task: Task) -> None:
         self.task, self.model = task, task.model(joined.settings.seed)
         self.optimizers = task.optimizers(self.model)
-        self.session = Session(link, joined, LocalModel(self.model, joined.plan), self.optimizers)
+        self.session = PolledSession(link, joined, LocalModel(self.model, joined.plan), self.optimizers)
         self._batches = task.batches(joined.settings.seed, link.me.name, link.me.incarnation)
         self.earlier_steps = 0
         """Steps that the optimizer took before this join. They count toward the learning rate warm-up."""
@@ -96,6 +115,9 @@ class TaskTrainee:
     def end_step(self) -> bool:
         tokens, loss = self._step
         return self.session.step(tokens=tokens, loss=loss)
+
+    def idle(self, seconds: float) -> bool:
+        return self.session.idle(seconds)
 
     def close(self) -> None:
         if self.session.preempted:
@@ -212,7 +234,26 @@ class Population:
             if is_preempted and link.mailbox.final is None and (following := next(life, None)) is not None:
                 self.expected += 1
                 self._start(link.name, link.me.incarnation, following, life)
-        elif (following := next(life, None)) is None:
+        elif link.mailbox.peek().is_over:
+            self._idle(link, stretch, life, late, 0.0)
+        else:
+            self._schedule_step(link, life, late)
+
+    def _idle(self, link: VirtualLink, last: Stretch, life: StepStream, late: float, waited: float) -> None:
+        """Answer calls until the final model arrives, or the run needs more steps after all."""
+        trainee = self._present.get(link)
+        if trainee is None:
+            return
+        if not trainee.idle(waited):
+            self._end(link)
+        elif link.mailbox.peek().is_over:
+            pause = max(IDLE_SECONDS, last.useful_seconds / POLLS_PER_STEP)
+            self._network.at(self._network.now + pause, partial(self._idle, link, last, life, late + pause, pause))
+        else:
+            self._schedule_step(link, life, late)
+
+    def _schedule_step(self, link: VirtualLink, life: StepStream, late: float) -> None:
+        if (following := next(life, None)) is None:
             self._die(link)
         else:
             self._network.at(following.start + late, partial(self._begin_step, link, following, life, late))

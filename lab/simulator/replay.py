@@ -23,7 +23,7 @@ from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragments import Plan
 from decoupled_diloco.learner.protocol.outbox import encode_answer
 from decoupled_diloco.learner.state.identity import Identity
-from decoupled_diloco.learner.state.mailbox import Arrival, Joined, Mailbox, PublicFragment
+from decoupled_diloco.learner.state.mailbox import Arrival, Boundary, Joined, Mailbox, PublicFragment
 from decoupled_diloco.learner.state.timing import Progress
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.recipes.options import NO_OPTIONS, LocalOptions
@@ -376,8 +376,8 @@ class _ReplayedLearner:
         if steps > session.local_steps:
             self._trainee.repeat_step(tokens - session.tokens)
             self._trainee.end_step()
-        elif calls:  # a last capture when it left
-            session.close()
+        else:  # it was waiting for the final model, or leaving
+            session.idle(0.0)
         if (session.local_steps, session.tokens) != (steps, tokens):
             ours = f"{session.local_steps} and {session.tokens} in the replay"
             raise self.file.error(number, f"{steps} steps and {tokens} tokens on the tape, {ours}")
@@ -409,6 +409,10 @@ class _TapedMailbox(Mailbox):
     def progress(self, now: float) -> Progress:
         del now
         return self.taped_progress
+
+    def boundary(self, tokens: int | None = None, *, finite: bool = True) -> Boundary:
+        """A taped boundary without a step is that of an idle learner, which answers calls at once."""
+        return super().boundary(tokens, finite=finite)._replace(is_over=tokens is None)
 
 
 def _complete(tape: RunJournal) -> bool:

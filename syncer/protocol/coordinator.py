@@ -94,8 +94,11 @@ class Coordinator:
         rounds, answered = self.rounds, sum(not answer.is_last for answer in closed.answers)
         metrics.steps_between = max(1.0, rounds.clock.schedule.steps_between)
         metrics.record_step(rounds.clock.t, len(self.members.live()))
+        # An idle learner that had no work on the fragment has not missed the round.
+        done = {member.who for member in self.members.awaited() if member.is_done_with(closed.call.fragment)}
+        expected = rounds.may_answer() - len(done - {answer.who for answer in closed.answers})
         metrics.record_merge(
-            now, contributors=answered, live=rounds.may_answer(), typical_seconds=rounds.step_seconds, seconds=seconds
+            now, contributors=answered, live=expected, typical_seconds=rounds.step_seconds, seconds=seconds
         )
 
     def finish(self, model_hash: str) -> None:

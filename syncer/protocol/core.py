@@ -351,7 +351,7 @@ class SyncerCore:
             self._rounds.share_epochs(
                 self.steps, count, Job.of(length), site=site_of(starters[0]), limits_pace=has_keys
             )
-        elif length.steps:
+        else:
             self._rounds.set_length(self.steps, count, length.passes_per_step(count), limits_pace=has_keys)
         if is_news:
             message = (

@@ -2,7 +2,6 @@
 
 Their number determines how long an epoch over shared data is, and with private data the largest site sets the
 length. A short run could also finish before the second learner has loaded its model.
-Only scripts that declare a length close the gate.
 """
 
 from __future__ import annotations
@@ -64,7 +63,9 @@ class StartGate:
         first, count = length_of(next(iter(self._waiting.values()))[0]), len(self._waiting)
         depends_on_peers = first.is_shared or (first.steps > 0 and not first.shared_data)
         patience = 0.0
-        if (first.steps or first.in_epochs) and count < max(self._expected, self._quorum):
+        # No steps count below the quorum, so only a script that stops by itself has to wait for it.
+        has_own_length = first.steps > 0 or first.in_epochs
+        if count < max(self._expected, self._quorum if has_own_length else 0):
             patience = EXPECTED_SECONDS
         elif self._open_length and depends_on_peers and not self._expected and count < REMEMBERED:
             patience = GATHER_SECONDS

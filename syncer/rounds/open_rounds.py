@@ -267,7 +267,8 @@ class OpenRounds:
         # The window starts once deltas can arrive, but --grace-seconds counts from the beginning of the round.
         latest = max(now, call.begins_at) + limit
         closes_at = min(max(now, expected_from) + grace, latest)
-        if not limit:
+        # At the end, the idle pacer answers at once, and would beat equal learners that are in their last step.
+        if not limit and self._ending.state == "running":
             return closes_at  # --grace-seconds 0 asks for a merge at the quorum
         if not call.plan.response:
             return closes_at  # without lead times, no due time is known

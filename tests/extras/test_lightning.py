@@ -227,8 +227,7 @@ def test_the_schedule_follows_the_run(
             self.trainer.should_stop = len(rates) == 4
 
     trainer(tmp_path, DilocoCallback(broker), max_steps=max_steps, max_epochs=-1).fit(Scheduled(), batches())
-    # A script that declares its length makes the run count its steps. Otherwise, the manual clock stands still.
-    reached = [500] * 4 if max_steps == -1 else [500, 501, 502, 503]
+    reached = [500, 501, 502, 503]
     assert rates == pytest.approx([RATE * (1 - t / 1000) * ramp / 20 for ramp, t in enumerate(reached, 1)])
 
 

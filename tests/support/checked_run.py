@@ -94,9 +94,15 @@ class Learner:
         self.begin_step, self.close = trainee.begin_step, trainee.close
 
     def end_step(self) -> bool:
+        return self._boundary(self._trainee.end_step)
+
+    def idle(self, seconds: float) -> bool:
+        return self._boundary(partial(self._trainee.idle, seconds))
+
+    def _boundary(self, handle: Callable[[], bool]) -> bool:
         if self._goodbye == "left" and self._link.now() >= self._leaves_at:
             self._link.mailbox.preempt(self._link.now())
-        goes_on = self._trainee.end_step()
+        goes_on = handle()
         if goes_on and self._link.now() >= self._leaves_at:
             self._link.mailbox.leave(self._goodbye)
             return False

@@ -10,12 +10,12 @@ from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.net.link import SessionLink
-from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.mailbox import Joined
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
+from diloco_lab.simulator.learners import PolledSession
 from diloco_lab.simulator.network import EPOCH
 from diloco_lab.simulator.virtual_run import VirtualRun
 from torch import Tensor, nn
@@ -25,7 +25,7 @@ from torch.optim import Optimizer
 class OwnLearner:
     """A learner whose `train` takes one optimizer step and returns its number of tokens."""
 
-    session: Session
+    session: PolledSession
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, masters: Mapping[str, Tensor] | None = None) -> None:
         self.model, self.optimizer, self.masters = model, optimizer, masters
@@ -35,7 +35,7 @@ class OwnLearner:
         raise NotImplementedError
 
     def join(self, link: SessionLink, joined: Joined) -> OwnLearner:
-        self.session = Session(link, joined, LocalModel(self.model, joined.plan, self.masters), self.optimizer)
+        self.session = PolledSession(link, joined, LocalModel(self.model, joined.plan, self.masters), self.optimizer)
         return self
 
     def begin_step(self, _: float) -> None:
@@ -43,6 +43,9 @@ class OwnLearner:
 
     def end_step(self) -> bool:
         return self.session.step(tokens=self._tokens)
+
+    def idle(self, seconds: float) -> bool:
+        return self.session.idle(seconds)
 
     def close(self) -> None:
         self.session.abort()

@@ -13,16 +13,19 @@ from decoupled_diloco.learner.model.layout import inventory, layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from logged import logged
 from own_learners import OwnLearner, run_of
+from session_mailbox import mailbox_of
 from torch import Tensor, nn
 
 SPREAD = torch.tensor([1e-4, 1.0, 30.0, 1e3])
 """Standard deviations of the four inputs: one scale for all would carry none of the small variances."""
 NOISE = torch.Generator().manual_seed(0)
 BATCHES = {"a": torch.randn(8, 4, generator=NOISE) * SPREAD, "b": torch.randn(24, 4, generator=NOISE) * 3 + SPREAD}
-VAR, MEAN = (
-    (one + 3 * other) / 4  # by tokens
-    for one, other in zip(*(torch.var_mean(batch, dim=0) for batch in BATCHES.values()), strict=True)
-)
+
+
+def weighted_statistics(share_of_b: float) -> list[Tensor]:
+    """Return the variance and the mean, if learner b has this share of the tokens."""
+    pairs = zip(*(torch.var_mean(batch, dim=0) for batch in BATCHES.values()), strict=True)
+    return [(1 - share_of_b) * of_a + share_of_b * of_b for of_a, of_b in pairs]
 
 
 def normalized() -> nn.Sequential:
@@ -31,10 +34,12 @@ def normalized() -> nn.Sequential:
 
 
 @torch.no_grad()
-def check_evaluation(model: nn.Sequential) -> None:
+def check_evaluation(model: nn.Sequential, share_of_b: float = 3 / 4) -> None:
     """In eval(), the model must normalize by the weighted mean of both learners' statistics."""
     norm, linear = model
-    by_hand = linear((BATCHES["b"] - MEAN) / (VAR + 1e-5).sqrt() * norm.weight + norm.bias)
+    weight, bias = norm.parameters()
+    var, mean = weighted_statistics(share_of_b)
+    by_hand = linear((BATCHES["b"] - mean) / (var + 1e-5).sqrt() * weight + bias)
     torch.testing.assert_close(model.eval()(BATCHES["b"]), by_hand)
     model.train()
 
@@ -48,8 +53,17 @@ class Normalizing(OwnLearner):
         model = normalized()
         super().__init__(model, torch.optim.SGD(model.parameters(), lr=1e-3))
         self.batch, self.evaluations = batch, 0
+        self._adopted_at: dict[int, int] = {}
+        """Version of the buffers -> this learner's tokens when it adopted them."""
+
+    def tokens_in_final_buffers(self) -> int:
+        final = mailbox_of(self.session).public[-1]
+        merged = final.part_of((self.session.name, self.session.incarnation))
+        assert merged is not None
+        return merged.tokens - self._adopted_at[final.version - 1]
 
     def train(self) -> int:
+        self._adopted_at.setdefault(self.session.versions[-1], self.session.tokens)
         assert (self.model.get_buffer("0.running_var") >= 0).all()
         self.optimizer.zero_grad()
         self.model(self.batch).square().mean().backward()
@@ -79,12 +93,14 @@ class Normalizing(OwnLearner):
 def test_the_global_model_has_the_weighted_mean_of_the_learners_statistics(settings: dict[str, Any]) -> None:
     learners = {name: Normalizing(batch) for name, batch in BATCHES.items()}
     run_of(learners, normalized(), steps=24, sync_every=6, **settings).run()
+    a, b = (learner.tokens_in_final_buffers() for learner in learners.values())  # b may end a step after the pacer
+    var, mean = weighted_statistics(b / (a + b))
     for learner in learners.values():
         assert learner.session.finished
         assert learner.evaluations
-        torch.testing.assert_close(learner.model.get_buffer("0.running_var"), VAR)
-        torch.testing.assert_close(learner.model.get_buffer("0.running_mean"), MEAN)
-        check_evaluation(learner.model)
+        torch.testing.assert_close(learner.model.get_buffer("0.running_var"), var)
+        torch.testing.assert_close(learner.model.get_buffer("0.running_mean"), mean)
+        check_evaluation(learner.model, b / (a + b))
 
 
 def with_buffers(**buffers: Tensor) -> nn.Module:

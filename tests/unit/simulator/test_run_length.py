@@ -68,17 +68,23 @@ def test_the_largest_private_site_sets_the_length(sizes: tuple[int, int], announ
 
 
 def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
-    results = []
-    for length in (ScriptLength(), ScriptLength(150)):
-        run = Run(path=NetworkPath(machines={"far": Machine(rtt_ms=300)}), steps=150)
-        run.add("a-slow", length, lambda me: me.train(1.0))
-        run.add("far", length, Learner.train)
-        near = run.add("near", length, Learner.train)
-        run.add("late", length, Learner.train, at=8)
-        run.finish(*run.learners)
-        results.append((run.rounds.clock.slot - 4) / run.rounds.clock.t)
+    run, length = Run(path=NetworkPath(machines={"far": Machine(rtt_ms=300)})), ScriptLength(150)
+    run.add("a-slow", length, lambda me: me.train(1.0))
+    run.add("far", length, Learner.train)
+    near = run.add("near", length, Learner.train)
+    run.add("late", length, Learner.train, at=8)
+    run.finish(*run.learners)
     assert near.session.local_steps == pytest.approx(150, rel=0.05)
-    assert results[1] == pytest.approx(results[0], rel=0.15)
+    clock = run.rounds.clock
+    assert clock.t / (clock.slot - 4) == pytest.approx(clock.schedule.steps_between, rel=0.15)
+
+
+def test_scripts_without_a_length_start_together_and_take_the_steps_of_the_run() -> None:
+    run = Run(learners=2, steps=40)
+    first, late = (run.add(f"at-{at}", ScriptLength(), Learner.train, at) for at in (0, 20))
+    run.finish(first, late)
+    assert first.progress == list(range(40))
+    assert late.session.local_steps == pytest.approx(40, abs=1)
 
 
 def test_a_pause_of_one_learner_does_not_speed_up_its_schedule() -> None:

@@ -15,8 +15,8 @@ from diloco_lab.simulator.virtual_run import RunOutcome, VirtualRun, counting_ru
 H, STEP_SECONDS = 24, 0.2
 
 
-def cluster(**plan: Any) -> VirtualRun:
-    run = counting_run(RunSettings(steps=6 * H, sync_every=H, checkpoint_every=0), 10**6, 1)
+def cluster(steps: int = 6 * H, **plan: Any) -> VirtualRun:
+    run = counting_run(RunSettings(steps=steps, sync_every=H, checkpoint_every=0), 10**6, 1)
     return in_cluster(run, ClusterPlan(learners=3, step_seconds=STEP_SECONDS, **plan), FailureModel())
 
 
@@ -27,7 +27,8 @@ def lost_steps(outcome: RunOutcome) -> list[int]:
 @pytest.mark.parametrize("machines", ["", "2:rtt_ms=1000 3:slowdown=3"])
 def test_the_work_of_an_outage_is_merged_without_keyframes(machines: str) -> None:
     undisturbed = cluster(machines=machines).run()
-    run = cluster(machines=machines, kill_seconds=20.05, outage_seconds=10 * H * STEP_SECONDS)
+    # The outage and the reconnection take about 11 cycles, so both runs have equally many rounds.
+    run = cluster(17 * H, machines=machines, kill_seconds=20.05, outage_seconds=10 * H * STEP_SECONDS)
     size_of, steps = run.size_of, [0]
 
     def checked_size(message: Message) -> int:
@@ -51,9 +52,11 @@ def test_storage_latency_does_not_slow_the_rounds(latency: float, useful: float)
     assert (outcome.metrics.useful_share or 0) >= useful
 
 
-@pytest.mark.parametrize("at_step", [2 * H, 6 * H - 5], ids=["mid-run", "before the last rounds"])
-def test_merging_resumes_after_a_minute_without_storage(at_step: int) -> None:
-    run = cluster(storage_seconds=0.01)
+@pytest.mark.parametrize(
+    ("at_step", "steps"), [(2 * H, 6 * H + 300), (6 * H - 5, 6 * H)], ids=["mid-run", "before the last rounds"]
+)
+def test_merging_resumes_after_a_minute_without_storage(at_step: int, steps: int) -> None:
+    run = cluster(steps, storage_seconds=0.01)
 
     def fail_once(t: int) -> None:
         assert run.storage is not None
@@ -63,7 +66,8 @@ def test_merging_resumes_after_a_minute_without_storage(at_step: int) -> None:
     run.on_progress = fail_once
     outcome = run.run()
     assert outcome.virtual_seconds > 85
-    assert outcome.metrics.merges == 7 * H
+    # Each step with storage has a round, except for the first few, and so does each fragment at the end.
+    assert outcome.metrics.merges == pytest.approx(max(at_step, steps - 300) + H, abs=3)
     assert (outcome.metrics.useful_share or 0) >= 0.9
 
 

@@ -105,7 +105,9 @@ def test_equal_learners_are_in_every_round_and_the_run_lasts_as_long_as_its_step
 def test_equal_learners_that_answer_at_one_moment_are_all_merged_without_any_grace() -> None:
     outcome = counted(alone(1.0, 1.0, 1.0, 1.0), grace_seconds=0.0)
     assert outcome.metrics.merge_participation == 1.0
-    assert len({row.tokens_merged for row in outcome.learners}) == 1
+    pacer, *others = (row.tokens_merged or 0 for row in outcome.learners)
+    assert len(set(others)) == 1
+    assert 0 <= others[0] - pacer <= 10, "they end one step after the pacer"
 
 
 def test_a_learner_that_joins_late_knows_at_once_how_far_the_run_is(tmp_path: Path) -> None:
@@ -160,7 +162,7 @@ def test_a_learner_at_half_speed_takes_part_and_delays_no_other() -> None:
 
 
 def test_answers_that_are_long_under_way_are_merged() -> None:
-    outcome = counted(alone(1.0, 1.0), latency_seconds=10.0, quorum=2)
+    outcome = counted(alone(1.0, 1.0), latency_seconds=10.0, quorum=2, steps=300)
     assert (outcome.metrics.merges or 0) >= 30
 
 
@@ -226,10 +228,15 @@ def test_a_run_that_only_counts_merges_what_a_trained_one_does(adopt: str, apart
 
 
 @pytest.mark.parametrize(("latency_seconds", "same"), [(0.01, "rebase"), (3.0, "overwrite")])
-def test_hybrid_adoption_rebases_only_after_a_short_delay(latency_seconds: float, same: str) -> None:
+def test_hybrid_adoption_rebases_only_after_a_short_delay(latency_seconds: float, same: str, tmp_path: Path) -> None:
+    def two_cycles(adopt: str) -> list[str]:
+        """Later merges are left out, because any delay is short for a learner that has taken its last step."""
+        trained(plan, tape=tmp_path / adopt, adopt=adopt, steps=30, sync_every=12)
+        return [row["digest"] for row in read_journal(tmp_path / adopt).syncer.rows if "digest" in row][:8]
+
     plan = ClusterPlan(latency_seconds=latency_seconds)
     rules = ("hybrid", "rebase", "overwrite")
-    hashes = {adopt: trained(plan, adopt=adopt, steps=24, sync_every=12)["model_hash"] for adopt in rules}
+    hashes = {adopt: two_cycles(adopt) for adopt in rules}
     assert [adopt for adopt in rules if hashes[adopt] == hashes["hybrid"]] == ["hybrid", same]
 
 
@@ -254,7 +261,7 @@ def test_a_learner_that_is_absent_comes_back_as_another_and_less_is_merged() -> 
 def test_chips_fail_and_their_learners_work_with_what_is_left() -> None:
     plan = ClusterPlan(learners=4, chips=2_400_000, cost_only=True)
     told = run(plan, RunSettings(steps=200), TASK, FailureModel())
-    steady_tokens = 200 * TASK.tokens_per_step * 4
+    steady_tokens = told["virtual_seconds"] / FailureModel().step_seconds * TASK.tokens_per_step * 4
     assert 0.5 * steady_tokens < told["tokens_reported"] < 0.97 * steady_tokens
 
 

@@ -9,7 +9,15 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.errors import DilocoError, Diverged
-from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye, Message, Receipt, SyncerHeartbeat
+from decoupled_diloco.common.net.messages import (
+    LAST_DELTA,
+    Delta,
+    Goodbye,
+    LearnerHeartbeat,
+    Message,
+    Receipt,
+    SyncerHeartbeat,
+)
 from link_trainer import Model, Trainer, in_thread, summary, trainer
 from logged import logged
 from manual_syncer import ManualSyncer, settings
@@ -18,13 +26,14 @@ from transport import running_broker
 from waiting import wait_for
 
 
-@pytest.mark.parametrize("changes", [{"steps": 1}])
+@pytest.mark.parametrize("changes", [{"steps": 100}])
 def test_the_final_model_is_taken_and_the_goodbye_follows_at_close(
     syncer: ManualSyncer, me: Trainer, you: Trainer, tmp_path: Path
 ) -> None:
     me.step()
     you.contribute(syncer, by=-2)
-    syncer.call()  # the last rounds
+    syncer.forges = lambda message: replace(message, t=100) if isinstance(message, LearnerHeartbeat) else message
+    wait_for(lambda: me.session.progress.step == 100, "the pacer has reported the last step")
     syncer.finish()
     wait_for(lambda: not me.step(), "the session says that the run is over")
     assert me.session.finished
