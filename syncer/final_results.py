@@ -75,13 +75,11 @@ class ResultWriter:
                 patiently(lambda: checkpoints.storage.put(f"{self._uploaded}/{summary_file.name}", text.encode()))
 
 
-def summarize(
-    core: SyncerCore, coordinator: Coordinator, transport: Transport, telemetry: Telemetry, now: float
-) -> dict[str, Any]:
+def summarize(core: SyncerCore, coordinator: Coordinator, transport: Transport, telemetry: Telemetry) -> dict[str, Any]:
     """Return the content of summary.json."""
     model, rounds = core.store.model, coordinator.rounds
     state = "finished" if core.phase is Phase.FINISHED else "stopped"
-    return run_metrics(rounds, coordinator.metrics, state, now).lasting() | {
+    return run_metrics(rounds, coordinator.metrics, state).lasting() | {
         "steps": core.settings.steps,
         "t": rounds.clock.t,
         "model_hash": core.end_of_run.model_hash or model.model_hash(),

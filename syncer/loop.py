@@ -346,7 +346,7 @@ class Syncer:
         current = core.end_of_run.awaited, core.status.logged.to_json()
         if current != self._summarized:
             self._summarized = current
-            summary = summarize(core, core.coordinator, self.transport, self.telemetry, self.clock.now())
+            summary = summarize(core, core.coordinator, self.transport, self.telemetry)
             self._results.start(core.store.model, summary)
 
     def _publish_status(self, core: SyncerCore) -> None:
@@ -453,7 +453,7 @@ class Syncer:
         self._take_written(core)
         self._carry_out(core)
         if core.coordinator is not None:
-            summary = summarize(core, core.coordinator, self.transport, telemetry, self.clock.now())
+            summary = summarize(core, core.coordinator, self.transport, telemetry)
             self._results.start(core.store.model, summary, has_storage=not outage)
             if error := self._results.take_error():
                 telemetry.warn("export_failed", error=error)

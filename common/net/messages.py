@@ -307,7 +307,7 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     steps: int = _f(_count)
     """T, the run's number of global steps; 0 until the first learner has determined it."""
     starters: int = _f(_count, default=0)
-    """Number of learners at the start of a run that counts the steps of a pacer; 0 = global steps are timed."""
+    """Number of learners at the start of the run; 0 until then."""
     pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     """The learner whose optimizer steps are the global steps."""
     job: Job | None = _f(

@@ -431,9 +431,8 @@ class LearnerCore:
         is_link_at_fault = self._is_learner and self._downlink.is_bottleneck
         if not is_link_at_fault:
             self.mailbox.connection.note_slow_downlink("")
-        plan, settings, task, welcomed_at_step, weights_id = self._admitted
-        # In a counted run, the pacer does not wait for the others' downloads, so they start at the step of the Welcome.
-        t = welcomed_at_step if self._announced.starters else self._announced.t
+        plan, settings, task, t, weights_id = self._admitted
+        # The pacer does not wait for the others' downloads, so they start at the step of the Welcome.
         joined = Joined(plan, settings, task, self.epoch, t, fragments, self._model.take_static(), weights_id)
         self.mailbox.post_joined(joined)
 

@@ -236,9 +236,9 @@ class Mailbox:
             self._clock.note_merge(t, now)
 
     def counted_step(self, now: float) -> int:
-        """The global step that this learner has reached; 0 if the run does not count steps."""
+        """The global step that this learner has reached."""
         with self._changed:
-            return self._clock.progress(now).step if self._clock.is_counted else 0
+            return self._clock.progress(now).step
 
     def deliver(self, arrivals: Sequence[Arrival], *, reset: bool = False) -> None:
         """Queue fragments to adopt. With `reset`, they are the whole model and replace all local progress."""

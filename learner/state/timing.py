@@ -42,14 +42,11 @@ class Progress:
 class RunClock:
     """Estimates the global step between the syncer's messages. It decreases only if the model is rolled back.
 
-    There are three cases (see docs/run-length.md):
+    A global step is a step of one learner, the pacer, which simply counts its own (see docs/run-length.md).
 
-    * In a *timed* run, the estimate advances with the clock. If the last heartbeat said step 100 at 0.5 s per step,
-      then one second later the estimate is 102.
-    * In a *counted* run, a global step is a step of one learner, the pacer, which simply counts its own.
-    * The other learners of a counted run scale their own steps. If the recent merges were 24 global steps and 12 local
-      steps apart, a local step is worth 2 global steps, and three of them after a merge at step 100 make about 106.
-      Time alone adds nothing: while this learner evaluates, the pacer is probably evaluating too.
+    The other learners scale their own steps. If the recent merges were 24 global steps and 12 local steps apart, a
+    local step is worth 2 global steps, and three of them after a merge at step 100 make about 106. Time alone adds
+    nothing: while this learner evaluates, the pacer is probably evaluating too.
 
     Attributes:
         heartbeat: The syncer's latest heartbeat.
@@ -98,7 +95,7 @@ class RunClock:
 
     def note_merge(self, t: int, now: float) -> None:
         """Use the global step of a merge, at which the syncer has just heard from the pacer."""
-        if self.is_counted and t >= self._anchor:
+        if t >= self._anchor:
             self._set_anchor(t, now)
             self._merges.append((t, self._local_steps))
 
@@ -115,14 +112,10 @@ class RunClock:
             self._is_cut_off = silent_steps * step_seconds >= SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 
     @property
-    def is_counted(self) -> bool:
-        return self.heartbeat is not None and self.heartbeat.starters > 0
-
-    @property
     def is_over(self) -> bool:
-        """Whether a counted run needs no more steps."""
-        if self.heartbeat is None or not self.is_counted:
-            return False
+        """Whether the run needs no more steps."""
+        if self.heartbeat is None or not self.heartbeat.steps:
+            return False  # it has no length yet
         # After the last step, heartbeats have no pacer but still say "running" until the end is in the syncer's log.
         reached = self._estimate if self._is_pacer else self.heartbeat.t
         return self.heartbeat.state in ("draining", "finished") or reached >= self.heartbeat.steps
@@ -136,16 +129,12 @@ class RunClock:
 
     def progress(self, now: float) -> Progress:
         heartbeat = self.heartbeat
-        if heartbeat is None:
+        if heartbeat is None or not heartbeat.steps:
             return Progress(0.0, 0)
         if heartbeat.state == "finished" or self.is_over:
             return Progress(float(heartbeat.t if heartbeat.ended_early else heartbeat.steps), heartbeat.steps)
         elapsed = now - self._anchored_at if heartbeat.state == "running" else 0.0
-        if not self.is_counted:
-            # A silent syncer's clock has probably stopped, so extrapolate over two heartbeat intervals at most.
-            ahead = min(elapsed, 2 * HEARTBEAT_SECONDS) / heartbeat.step_seconds if heartbeat.step_seconds else 0.0
-            self._estimate = max(self._estimate, min(heartbeat.t + ahead, float(heartbeat.steps)))
-        elif not self._is_pacer:
+        if not self._is_pacer:
             step = self._anchor + self._steps_since_anchor(elapsed, heartbeat.step_seconds)
             self._estimate = min(max(self._estimate, step), heartbeat.steps - 1)  # only the pacer takes the last step
         return Progress(float(self._estimate), heartbeat.steps)

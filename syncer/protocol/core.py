@@ -185,7 +185,7 @@ class SyncerCore:
         self.coordinator, self._store, clock = coordinator, store, coordinator.rounds.clock
         self.admission.plan, self.admission.seeding = store.model.plan, None
         # A resumed run that has already started does not gather its first learners again.
-        self.admission.gate.is_open = clock.slot > 0 or clock.pacing.is_counted
+        self.admission.gate.is_open = clock.pacing.starters > 0
         self.wal.durable = Milestone.of(coordinator.rounds)
         self.wal.start_clock(clock.t, now)
         trained = [fragment.index for fragment in store.model.plan.fragments if not fragment.is_averaged]
@@ -418,9 +418,7 @@ class SyncerCore:
         for metric, step, loss, versions in message.evaluations:
             # Private sites have validation sets of their own, whose losses cannot be compared.
             source = member.name if member.site.startswith(PRIVATE_SITE) else ""
-            # In a timed run, a learner extrapolates the step by its clock, even while nothing is merged.
-            latest = self.steps if self._rounds.clock.pacing.is_counted else self._rounds.clock.t
-            self.evaluated(Evaluation(min(step, latest), loss, metric, source, versions))
+            self.evaluated(Evaluation(min(step, self.steps), loss, metric, source, versions))
         if message.values:
             to: dict[str, Any] = {"run": message.run, "name": message.name, "incarnation": message.incarnation}
             receipt = Receipt(**to, epoch=self.epoch, for_metrics=True, upload=message.upload)
@@ -765,7 +763,7 @@ class SyncerCore:
             has_started=clock.slot > 0,
             sync_choice=durable.sync_choice,
             pacer=clock.pacing.pacer.who if clock.pacing.pacer else None,
-            counted_state=durable.state if clock.pacing.is_counted else "",
+            state=durable.state,
             refills=self._rounds.shared.refills if self._rounds.shared else 0,
         )
 

@@ -14,11 +14,11 @@ class News(NamedTuple):
 
     steps: int
     has_started: bool = False
-    """Learning-rate schedules stay at step 0 until a heartbeat says that the clock has started."""
+    """The duration of a global step is then known. Learners need it to estimate their progress."""
     sync_choice: str = ""
     pacer: Who | None = None
-    counted_state: str = ""
-    """The state of the rounds, in a run that counts its global steps."""
+    state: str = ""
+    """The state of the rounds. Learners stop training when the last rounds begin."""
     refills: int = 0
     """Changes when a learner gets more rows of shared epochs. It may be waiting for them."""
 

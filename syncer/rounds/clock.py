@@ -1,7 +1,7 @@
 """The run's clock: the global step, and when each slot of the schedule begins.
 
-Example: with H = 24, P = 12 and inner steps of 0.5 s, slot k merges fragment k mod 12 and begins at global step 2 k,
-one second after the previous slot. If a distant learner needs a lead time of 0.75 s, each round *opens* that long
+Example: with H = 24, P = 12 and inner steps of 0.5 s, slot k merges fragment k mod 12 and begins two steps, or
+one second, after the previous slot. If a distant learner needs a lead time of 0.75 s, each round *opens* that long
 before it *begins*. A round that is held up postpones all later ones: the clock never catches up.
 """
 
@@ -28,19 +28,13 @@ HORIZON_GROWTH = 0.05
 
 @dataclass(frozen=True)
 class Schedule:
-    """Slot k begins at global step floor(k H / P) and merges fragment k mod P (arXiv 2604.21428, algorithm 2).
+    """Slots are H / P steps apart, and slot k merges fragment k mod P (arXiv 2604.21428, algorithm 2).
 
-    After H has changed, or a finished run was extended, steps and slots count from that point. An adaptive H may be
-    less than P.
+    An adaptive H may be less than P.
     """
 
     H: int
     P: int
-    first_slot: int = 0
-    first_step: int = 0
-
-    def step_of(self, slot: int) -> int:
-        return self.first_step + max(0, slot - self.first_slot) * self.H // self.P
 
     def fragment_of(self, slot: int) -> int:
         return slot % self.P
@@ -59,8 +53,7 @@ def about_to_begin(member: Member, now: float) -> bool:
 class Clock:
     """The schedule, the global step and its duration.
 
-    Slots always follow time. The global step does too, unless the learners' scripts declare the run's length. It then
-    counts the steps of one learner, the pacer (length.py).
+    Slots follow time. The global step counts the pacer's steps (length.py), or the rows of shared epochs.
 
     Args:
         settings: The run's settings.
@@ -71,7 +64,7 @@ class Clock:
         self._given_settings = settings
         self.settings = _with_interval(settings, settings.initial_sync_every)
         """The run's settings, with the current length and H."""
-        self.schedule = Schedule(self.settings.sync_every, fragments, first_step=settings.start_step)
+        self.schedule = Schedule(self.settings.sync_every, fragments)
         self.sync_choice = ""
         """Describes an adaptive H to the user; '' until the syncer has chosen one."""
         self.next_interval: tuple[int, str] | None = None
@@ -100,27 +93,22 @@ class Clock:
         """Set the run's length. Before the first round, this also decides the initial H."""
         self.settings = replace(self.settings, steps=steps)
         if self.slot == 0:
-            self.reschedule(replace(self._given_settings, steps=steps).initial_sync_every, 0, self.t, "")
+            self._reschedule(replace(self._given_settings, steps=steps).initial_sync_every, "")
 
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
         """Change H at the next cycle boundary, so that all fragments of a cycle have the same interval."""
         self.next_interval = sync_every, sync_choice
         if self.slot == 0:
-            self._apply_interval(0, self.t)
+            self._apply_interval()
 
-    def _apply_interval(self, first_slot: int, first_step: int) -> None:
+    def _apply_interval(self) -> None:
         if self.next_interval is not None:
-            (sync_every, sync_choice), self.next_interval = self.next_interval, None
-            self.reschedule(sync_every, first_slot, first_step, sync_choice)
+            self._reschedule(*self.next_interval)
+            self.next_interval = None
 
-    def reschedule(self, sync_every: int, first_slot: int, first_step: int, sync_choice: str) -> None:
-        """Change H now. Slot `first_slot` begins at global step `first_step`."""
+    def _reschedule(self, sync_every: int, sync_choice: str) -> None:
         self.settings, self.sync_choice = _with_interval(self.settings, sync_every), sync_choice
-        self.schedule = Schedule(sync_every, self.schedule.P, first_slot, first_step)
-
-    def continue_from(self, step: int) -> None:
-        """Let the next slot begin at `step`, after slots that were used outside the schedule."""
-        self.schedule = replace(self.schedule, first_slot=self.slot, first_step=step)
+        self.schedule = Schedule(sync_every, self.schedule.P)
 
     @property
     def interval_seconds(self) -> float:
@@ -148,36 +136,16 @@ class Clock:
             self.step_seconds = target
         self.measured_at = now
 
-    def step_at(self, now: float) -> int:
-        """Interpolate a timed global step between two slots. It stops short of the next slot and of the run's end."""
-        if self.pacing.is_counted:
-            return self.t  # `count` advances it instead
-        if self._begins_at is None:
-            return self.t  # the clock starts with the first round
-        first = self.schedule.step_of(self.slot - 1)
-        last = max(first, min(self.schedule.step_of(self.slot), self.settings.steps) - 1)
-        elapsed = (now - self._begins_at) / self.interval_seconds * self.schedule.steps_between
-        return max(self.t, int(min(first + elapsed, last)))
-
     def count(self, member: Member, local_steps: int) -> None:
-        """Advance a counted global step, if `member` is the pacer. `local_steps` is from its heartbeat or delta."""
+        """Advance the global step, if `member` is the pacer. `local_steps` is from its heartbeat or delta."""
         self.t = max(self.t, self.pacing.step_reached(member, local_steps, self.settings.steps))
 
     # --- slots -------------------------------------------------------------------------------------------------------
-    @property
-    def next_step(self) -> int:
-        """The global step of the next slot. At the run's length, that slot ends the run instead of opening."""
-        return self.t if self.pacing.is_counted else self.schedule.step_of(self.slot)
-
     def opens_at(self, members: Membership, now: float) -> float:
         """Return when the next slot is due to open; infinity while the first one waits for learners to begin."""
         if self._begins_at is None:
             return math.inf if self._awaits_first_steps(members, now) else now
-        begins_at = self._begins_at + self.interval_seconds
-        ends_run = not self.pacing.is_counted and self.next_step >= self.settings.steps
-        if ends_run:
-            return begins_at  # this slot calls nobody, so opening it early would only shorten the run
-        return begins_at - self.plan.horizon
+        return self._begins_at + self.interval_seconds - self.plan.horizon
 
     def _awaits_first_steps(self, members: Membership, now: float) -> bool:
         """Whether to hold the first round for learners that have joined but not timed a step. It would miss them."""
@@ -204,13 +172,12 @@ class Clock:
         self.slot += 1
         return self.slot - 1
 
-    def round_opened(self, t: int, plan: RoundPlan, begins_at: float, now: float) -> None:
-        """Record that the newest slot, at global step `t`, was opened as part of the schedule."""
+    def round_opened(self, plan: RoundPlan, begins_at: float, now: float) -> None:
+        """Record that the newest slot was opened as part of the schedule."""
         self._settles_at = min(self._settles_at, now + SILENCE_SECONDS)
         self.plan, self._begins_at, self._opened_early_by = plan, begins_at, begins_at - now
         if self.schedule.fragment_of(self.slot) == 0:
-            self._apply_interval(self.slot - 1, t)
-        self.t = self.step_at(now)
+            self._apply_interval()
 
     # --- recovery ----------------------------------------------------------------------------------------------------
     def to_json(self, slot: int) -> dict[str, Any]:
@@ -219,7 +186,7 @@ class Clock:
             "slot": slot,
             "t": self.t,
             "steps": self.settings.steps,
-            "interval": [self.schedule.H, self.schedule.first_slot, self.schedule.first_step, self.sync_choice],
+            "interval": [self.schedule.H, self.sync_choice],
             "timing": [self.plan.horizon, self._opened_early_by],
             "pacing": self.pacing.to_json(),
         }
@@ -227,7 +194,7 @@ class Clock:
     def load_json(self, rows: dict[str, Any], members: Membership) -> None:
         """Restore everything except the length, which --steps may have changed."""
         self.slot, self.t = rows["slot"], min(rows["t"], self.settings.steps)
-        self.reschedule(*rows["interval"])
+        self._reschedule(*rows["interval"])
         self.plan.horizon, self._opened_early_by = rows["timing"]
         self.pacing.load_json(rows["pacing"], members)
 

@@ -1,8 +1,8 @@
-"""The length of a run whose scripts declare one, and the decision that all learners are out of data.
+"""How a run counts its global steps, and the decision that all learners are out of data.
 
-In such a run, a global step is one optimizer step of the *pacer*, a learner of typical speed. Counting is exact for any
-step time and any pause, which a clock is not. Rounds are still scheduled by time. A run of epochs over shared data
-has no pacer, because it counts the rows of all learners instead (shared_epochs.py).
+A global step is one optimizer step of the *pacer*, a learner of typical speed. Counting is exact for any step time and
+any pause, which a clock is not. Rounds are still scheduled by time. A run of epochs over shared data has no pacer,
+because it counts the rows of all learners instead (shared_epochs.py).
 """
 
 from __future__ import annotations
@@ -93,17 +93,13 @@ class PaceLimit:
 
 @dataclass
 class Pacing:
-    """Whether a run counts its global steps, and whose steps it counts."""
+    """Whose steps the run counts."""
 
     starters: int = 0
-    """The number of learners at the start of a counted run; 0 if global steps are timed."""
+    """The number of learners at the start of the run; 0 until then."""
     passes_per_step: float = 0.0
     pacer: Member | None = None
     limit: PaceLimit | None = None
-
-    @property
-    def is_counted(self) -> bool:
-        return self.starters > 0
 
     @property
     def has_lost_pacer(self) -> bool:
@@ -114,9 +110,7 @@ class Pacing:
         self.limit = PaceLimit() if limits_pace else None
 
     def choose(self, members: Membership, quorum: int, now: float, *, is_recovering: bool) -> None:
-        """Choose the pacer of a counted run. `is_recovering`: a restarted syncer is waiting for its learners."""
-        if not self.is_counted:
-            return
+        """Choose the pacer. `is_recovering`: a restarted syncer is waiting for its learners."""
         may_return = self.pacer is not None and self.pacer is members.current(self.pacer.who)
         if is_recovering and may_return:
             return  # the old pacer has counted the steps during the outage

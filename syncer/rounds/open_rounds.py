@@ -218,7 +218,7 @@ class OpenRounds:
         if call.follows_outage and now < self._outage.patient_until:
             # These deltas cover the whole outage, so even stalled and optional learners are worth waiting for.
             required |= self._with_pending_work(call)
-        if call.drains and self._clock.pacing.is_counted:
+        if call.drains:
             # The others have stopped training, so waiting for a silent learner to return costs them no work.
             required |= self._missing_with_work(call)
         return required <= tally.answered
@@ -323,7 +323,7 @@ class OpenRounds:
         return self._ending.is_overdue or tally.called <= tally.answered
 
     def _gives_up_last_round(self, call: OpenCall, tally: _Tally, now: float) -> bool:
-        # A counted run can reach its end without any merge. For example, a quorum of two learners takes all its steps
+        # A run can reach its end without any merge. For example, a quorum of two learners takes all its steps
         # in a second, and then waits, but their uploads take a minute. They are still there, and they still have work
         # on this fragment, so the deadline does not apply.
         idle = sum(member.is_idle for member in self._members.awaited())

@@ -86,14 +86,10 @@ class Rounds:
         """Return the number of learners that can answer. Nothing is merged while this is below the quorum K."""
         return len(self.members.awaited())
 
-    def step(self, now: float) -> int:
-        """Return the global step t at `now`. Only `tick` advances the clock to it."""
-        return self.clock.step_at(now) if self.is_running else self.clock.t
-
     @property
     def timed_state(self) -> object:
         """What a `tick` can change without returning a decision, merely because time has passed."""
-        return self.clock.t, self.ending.state
+        return self.ending.state
 
     # --- learners ----------------------------------------------------------------------------------------------------
     @recorded
@@ -161,7 +157,7 @@ class Rounds:
         return len(self.members.by_name) <= MANY_MEMBERS or now - self.clock.measured_at >= SURVEY_SECONDS
 
     def _update_pacing(self, now: float) -> None:
-        """Update whatever advances a counted run: the pacer, or the leases of shared epochs."""
+        """Update whatever advances the global step: the pacer, or the leases of shared epochs."""
         if self.shared is None:
             self.clock.pacing.choose(self.members, self.settings.quorum, now, is_recovering=bool(self.outage.returning))
             return
@@ -216,7 +212,7 @@ class Rounds:
     # --- decisions of the syncer and the user ------------------------------------------------------------------------
     @recorded
     def set_length(self, steps: int, starters: int, passes_per_step: float, *, limits_pace: bool = False) -> None:
-        """Count global steps from now on, because the first `starters` learners have declared the run's length."""
+        """Start a run of `steps` global steps with its first `starters` learners."""
         self.clock.pacing.start_counting(starters, passes_per_step, limits_pace=limits_pace)
         self.clock.set_length(steps)
 
@@ -273,14 +269,12 @@ class Rounds:
     @recorded
     def tick(self, now: float) -> list[Decision]:
         """Advance to `now` and return the decisions that are due, in execution order."""
-        self.clock.t = self.step(now)
         decisions: list[Decision] = [Lost(member) for member in self.members.silent(now)]
         decisions += [Lost(self.members.by_name[name]) for name in self.outage.give_up(now)]
         if self.clock.pacing.has_lost_pacer:
             self._update_pacing(now)
 
-        # A counted run ends here. A timed run ends in `_open_next_slot`, with the first slot beyond its length.
-        if self.clock.pacing.is_counted and self.clock.t >= self.settings.steps:
+        if self.clock.t >= self.settings.steps:
             self._end(now)
         elif is_out_of_data(self.members, self.settings.quorum, now, is_restarted=self.epoch > 1):
             self._end(now, "all learners ran out of data")
@@ -327,10 +321,7 @@ class Rounds:
 
     def _open_next_slot(self, now: float) -> Iterator[Decision]:
         clock = self.clock
-        t, fragment, begins_at = clock.next_step, clock.schedule.fragment_of(clock.slot), clock.begins_at(now)
-        if t >= self.settings.steps:
-            self._end(now)
-            return
+        fragment, begins_at = clock.schedule.fragment_of(clock.slot), clock.begins_at(now)
         # Idle learners done with this fragment send nothing, so the plan omits them unless the quorum needs them.
         awaited = self.members.awaited()
         working = [member for member in awaited if not member.is_done_with(fragment)]
@@ -338,14 +329,14 @@ class Rounds:
         plan = plan_round(
             self.settings, self.sizes, members, slot=clock.slot, step=clock.step_seconds, begins_at=begins_at
         )
-        call = self._open(fragment, t, plan, begins_at, now)
-        clock.round_opened(t, plan, begins_at, now)
+        call = self._open(fragment, plan, begins_at, now)
+        clock.round_opened(plan, begins_at, now)
         yield Called(call)
 
-    def _open(self, fragment: int, t: int, plan: RoundPlan, begins_at: float, now: float) -> OpenCall:
+    def _open(self, fragment: int, plan: RoundPlan, begins_at: float, now: float) -> OpenCall:
         call = OpenCall(
             slot=self.clock.take_slot(),
-            t=t,
+            t=self.clock.t,
             fragment=fragment,
             version=self.accounts.versions[fragment],
             plan=plan,
@@ -359,10 +350,9 @@ class Rounds:
 
     # --- the end -----------------------------------------------------------------------------------------------------
     def _end(self, now: float, early_because: str = "") -> None:
-        """Fix the final global step, and start the last rounds."""
+        """Start the last rounds. The global step is final from now on."""
         if not self.is_running:
             return
-        self.clock.t = self.step(now) if early_because else self.settings.steps
         self.ending.state, self.ending.ended_at, self.ending.waiting_since = "draining", now, now
         self.ending.ended_early = early_because if self.clock.t < self.settings.steps else ""
 
@@ -380,7 +370,7 @@ class Rounds:
             ending.waiting_since = now  # calls that had to wait for room get as much time as the first ones
         ending.is_crowded = len(waiting) > room
         for fragment in opening:
-            yield Called(self._open_unscheduled(fragment, self.clock.t, now))
+            yield Called(self._open_unscheduled(fragment, now))
         if not unfinished:
             ending.state = "drained"
             yield Drained()
@@ -389,19 +379,14 @@ class Rounds:
         """Before a stop, give one more round to each fragment that has last deltas, since they are not saved."""
         fragments = {delta.fragment for delta in self.open.last_deltas} - self.open.calls.keys()
         for fragment in sorted(fragments)[: self.open.free_calls]:
-            t = self.clock.t
-            if self.is_running and not self.clock.pacing.is_counted:
-                # A timed round has the step of its slot, but it must not end the run.
-                t = min(self.clock.next_step, self.settings.steps - 1)
-            call = self._open_unscheduled(fragment, t, now)
-            self.clock.continue_from(t)  # this slot takes no steps
+            call = self._open_unscheduled(fragment, now)
             yield Called(call)
             yield from self._settle(call, now)
 
-    def _open_unscheduled(self, fragment: int, t: int, now: float) -> OpenCall:
+    def _open_unscheduled(self, fragment: int, now: float) -> OpenCall:
         members = self.members.awaited()
         plan = plan_last_round(self.settings, self.sizes[fragment], members, step=self.clock.step_seconds, now=now)
-        return self._open(fragment, t, plan, now, now)
+        return self._open(fragment, plan, now, now)
 
     # --- messages ----------------------------------------------------------------------------------------------------
     def wire_calls(self) -> tuple[Call, ...]:
@@ -459,7 +444,6 @@ class Rounds:
             return
         if self.settings.steps > state["steps"]:  # a higher --steps continues a finished run
             self.accounts.final.clear()
-            self.clock.continue_from(self.clock.t)  # the last rounds used up slots, but no steps
         else:
             self.ending.state, self.ending.ended_at = "draining", now
             self.ending.ended_early, self.ending.unmet = ending["ended_early"], set(ending["unmet"])

@@ -158,7 +158,7 @@ def learner_metrics(rounds: Rounds, member: Member, **more: Any) -> LearnerMetri
     )
 
 
-def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float) -> RunMetrics:
+def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetrics:
     """Return the run's metrics for summary.json. `StatusTracker` adds those of the syncer and its hub."""
     total, able = _settled(rounds.accounts.ledger.total(), rounds), rounds.may_answer()
     settings, members = rounds.settings, rounds.members
@@ -167,7 +167,7 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float)
         run=settings.run,
         state=state,
         epoch=rounds.epoch,
-        step=rounds.step(now),
+        step=rounds.clock.t,
         steps_total=settings.steps,
         passes=None if rounds.shared is None else round(rounds.shared.passes, 4),
         lr_scaled=None if rounds.shared is None else len(everyone) > 1 and any(m.scales_lr for m in everyone),

@@ -107,7 +107,7 @@ class StatusTracker:
             if syncer.phase in ("running", "draining"):
                 self.outliers.update(rounds.members.live(), syncer.high_losses)
                 self._measure(rounds, sums, now, is_outage=waiting_for in ("broker", "storage"))
-            run = run_metrics(rounds, sums, syncer.phase, now)
+            run = run_metrics(rounds, sums, syncer.phase)
             awaited = {member.name for member in rounds.members.awaited()}
             learners = [self._learner(rounds, member, awaited) for _, member in sorted(rounds.members.by_name.items())]
             if rounds.is_running:  # new shares appear in the next status

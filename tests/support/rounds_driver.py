@@ -30,6 +30,8 @@ class Worker:
     step_seconds: float = 0.0
     versions: list[int] = field(default_factory=lambda: [0] * P)
     since: list[int] = field(default_factory=lambda: [0] * P)
+    t: int = 0
+    """The global step that it has reached."""
 
     @property
     def who(self) -> Who:
@@ -48,6 +50,7 @@ class Worker:
             inner_seconds=0.0,
             session_seconds=0.0,
             since_first_step_seconds=0.0,
+            t=self.t,
         )
 
     def answer(self, slot: int, attempt: int, fragment: int) -> Contribution:
@@ -86,7 +89,10 @@ class RoundsDriver:
         return worker
 
     def step(self, worker: Worker, steps: int = 1) -> None:
+        pacer = self.rounds.clock.pacing.pacer
+        is_pacer = pacer is not None and pacer.who == worker.who
         worker.steps += steps
+        worker.t = self.rounds.clock.t + steps * is_pacer
         self.hear(worker)
 
     def hear(self, worker: Worker, age: float = 0.0) -> None:
@@ -127,7 +133,7 @@ class RoundsDriver:
 
 
 def driven(workers: int = 2, **changes: Any) -> RoundsDriver:
-    defaults: dict[str, Any] = {"steps": 50, "sync_every": P, "fragments": P, "overlap": 2, "quorum": 1}
+    defaults: dict[str, Any] = {"steps": 100_000, "sync_every": P, "fragments": P, "overlap": 2, "quorum": 1}
     made = RoundsDriver(Rounds(RunSettings(**(defaults | changes)), SIZES, epoch=1))
     for i in range(workers):
         made.step(made.join(f"w{i}", 1 + i), 2)

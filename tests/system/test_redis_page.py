@@ -188,7 +188,7 @@ def shown(tmp_path: Path) -> Iterator[Any]:
             cast("Any", SimpleNamespace(plan=SimpleNamespace(fragments=[fragment]), versions=[1])), t=4
         )
         learner = learner_metrics(rounds, Member(name="learner-1", incarnation=3, joined_at=0.0, heard_at=0.0))
-        run = run_metrics(rounds, MetricsTracker(10, 1.0), "running", 0.0)
+        run = run_metrics(rounds, MetricsTracker(10, 1.0), "running")
         teller.publish_status(Status(1.0, run, [learner]), tmp_path)
         teller.event("joined", learner="learner-1")
         registry.append_history("{}", 1.0)

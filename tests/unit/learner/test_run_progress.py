@@ -18,24 +18,30 @@ def heartbeat(**more: Any) -> SyncerHeartbeat:
         "steps": 100,
         "step_seconds": 0.5,
         "syncer": 1,
+        "pacer": ("a", 1),
     }
     return SyncerHeartbeat(**(rows | more))
 
 
-def test_progress_moves_between_heartbeats_by_the_typical_step_time() -> None:
+def test_progress_moves_between_heartbeats_by_steps_of_the_typical_length() -> None:
     clock = RunClock()
     clock.receive(heartbeat(), 50.0)
     assert clock.progress(50.0) == Progress(10.0, 100)
+    for _ in range(4):
+        clock.count_step(0.25)
     assert clock.progress(51.0).exact == 12.0
     assert clock.progress(51.0).step == 12
     assert clock.progress(51.0).fraction == 0.12
 
 
-def test_progress_waits_when_no_heartbeat_comes_and_never_goes_back() -> None:
+def test_progress_waits_when_no_step_is_taken_and_never_goes_back() -> None:
     clock = RunClock()
     clock.receive(heartbeat(), 50.0)
+    assert clock.progress(1000.0).exact == 10.0
+    clock.count_step(2.0)
     assert clock.progress(1000.0).exact == 14.0
     clock.receive(heartbeat(t=11), 1000.0)
+    clock.note_merge(11, 1000.0)
     assert clock.progress(1000.0).exact == 14.0
 
 
@@ -52,9 +58,12 @@ def test_progress_goes_back_only_with_the_model() -> None:
 def test_progress_never_passes_the_end_and_does_not_move_while_the_run_drains() -> None:
     clock = RunClock()
     clock.receive(heartbeat(t=99), 0.0)
+    clock.count_step(2.0)
+    assert clock.progress(2.0).exact == 99.0, "only the pacer takes the last step"
+    clock.receive(heartbeat(t=100), 2.0)
     assert clock.progress(2.0).exact == 100.0
     clock = RunClock()
-    clock.receive(heartbeat(t=90, state="draining"), 0.0)
+    clock.receive(heartbeat(t=90, state="draining", ended_early="stopped"), 0.0)
     assert clock.progress(2.0).exact == 90.0
     clock.receive(heartbeat(t=90, state="finished"), 3.0)
     assert clock.progress(3.0).fraction == 1.0
@@ -62,6 +71,12 @@ def test_progress_never_passes_the_end_and_does_not_move_while_the_run_drains() 
 
 def test_progress_is_zero_before_the_first_heartbeat() -> None:
     assert RunClock().progress(5.0).fraction == 0.0
+
+
+def test_a_run_that_has_no_length_yet_is_not_over() -> None:
+    clock = RunClock()
+    clock.receive(heartbeat(t=0, steps=0, pacer=None), 0.0)
+    assert (clock.is_over, clock.progress(1.0)) == (False, Progress(0.0, 0))
 
 
 def test_the_pacer_does_not_train_on_while_the_end_is_being_logged() -> None:

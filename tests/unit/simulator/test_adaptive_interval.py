@@ -35,12 +35,15 @@ def cluster(steps: int, sync_every: int = ADAPTIVE, tape: Path | None = None, **
 def intervals_of(run: VirtualRun) -> list[int]:
     """Return a list to which the run adds every H that it announces."""
     size_of, intervals = run.size_of, list[int]()
+    clock = run.coordinator.rounds.clock
+    schedules = [clock.schedule]
 
     def checked_size(message: Message) -> int:
+        if clock.schedule != schedules[-1]:
+            schedules.append(clock.schedule)
+            assert clock.slot % clock.schedule.P == 0, "H changes at a cycle boundary"
         if isinstance(message, SyncerHeartbeat) and (H := message.chosen_sync_every) and intervals[-1:] != [H]:
             intervals.append(H)
-            schedule = run.coordinator.rounds.clock.schedule
-            assert schedule.first_slot % schedule.P == schedule.P - 1, "H changes at a cycle boundary"
             if run.storage is not None:
                 logged = (bytes(records[0]) for records in run.storage.entries.values())
                 assert any(b'"interval":[%d,' % H in entry for entry in logged), "and once it is durable"

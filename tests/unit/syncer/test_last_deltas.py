@@ -84,7 +84,7 @@ def test_an_impossible_last_delta_changes_nothing(forged: dict[str, Any], reason
 def test_a_stop_merges_the_last_deltas_and_uses_up_no_steps(stays: int) -> None:
     h = driven(2 + stays, quorum=2)
     h.open_one()
-    next_step, workers = h.rounds.clock.schedule.step_of(h.rounds.clock.slot), list(h.workers.values())
+    step, workers = h.rounds.clock.t, list(h.workers.values())
     for leaver in workers[:2]:
         assert [h.rounds.answer(leaver.answer(p, LAST_DELTA, p)) for p in range(P)] == [""] * P
         h.rounds.left(leaver.who, leaver.steps, leaver.steps * TOKENS)
@@ -96,7 +96,7 @@ def test_a_stop_merges_the_last_deltas_and_uses_up_no_steps(stays: int) -> None:
     h.tick()
     total = h.rounds.accounts.ledger.total()
     assert (total.merged, h.rounds.accounts.versions, h.rounds.open.calls) == (total.reported, [1] * P, {})
-    assert h.rounds.clock.schedule.step_of(h.rounds.clock.slot) == next_step
+    assert h.rounds.clock.t == step
 
 
 def test_an_overdue_stop_merges_the_last_deltas_without_a_learner_that_does_not_answer() -> None:

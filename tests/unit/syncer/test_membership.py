@@ -138,7 +138,6 @@ def test_no_report_that_the_wire_takes_stops_the_round_machine(
     for now in (1.0, 2.0):
         rounds.heartbeat(heartbeat("a", local_steps=steps, tokens=tokens, **metrics), now)
         rounds.tick(now)
-        rounds.step(now)
         assert rounds.next_deadline(now) <= now + 1.0
         for call in rounds.open.calls.values():
             whole = Contribution(

@@ -45,4 +45,4 @@ def test_a_loss_is_dated_by_the_global_step_at_which_it_was_reported() -> None:
         driver.adopt_all()
         driver.step(staying)
     assert driver.rounds.clock.t > 0
-    assert [row.loss_step for row in learner_rows(driver.rounds)] == [driver.rounds.clock.t, 0]
+    assert [row.loss_step for row in learner_rows(driver.rounds)] == [driver.rounds.clock.t, 2]

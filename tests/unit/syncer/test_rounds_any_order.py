@@ -172,7 +172,7 @@ class AnyOrder(RuleBasedStateMachine):
         assert rounds.settings.max_lead or len(regular) <= rounds.open.tau
         assert all(new >= old for new, old in zip(rounds.accounts.versions, self.highest, strict=True))
         self.highest = list(rounds.accounts.versions)
-        assert rounds.step(self.h.now) <= rounds.settings.steps
+        assert rounds.clock.t <= rounds.settings.steps
         assert rounds.next_deadline(self.h.now) >= self.h.now
 
     @invariant()

@@ -49,9 +49,16 @@ def test_slots_keep_the_pace_of_the_typical_learner_however_fast_answers_come() 
 
 
 def test_every_fragment_is_called_every_H_steps() -> None:
-    schedule = driven(sync_every=10).rounds.clock.schedule
+    h = driven(1, sync_every=10)
+    for half in range(120):
+        h.step(h.workers["w0"], half % 2)
+        h.tick(0.5)
+        for p in list(h.rounds.open.calls):
+            h.answer(h.workers["w0"], p)
+        h.tick()
+        h.adopt_all()
     for fragment in range(P):
-        steps = [schedule.step_of(slot) for slot in range(6 * P) if schedule.fragment_of(slot) == fragment]
+        steps = [merge.call.t for merge in h.merges if merge.call.fragment == fragment]
         assert [later - earlier for earlier, later in pairwise(steps)] == [10] * 5
 
 
@@ -75,7 +82,7 @@ def test_work_that_a_merge_overwrites_is_lost_at_once() -> None:
     assert account.lost == pytest.approx(account.reported * SIZES[p] / sum(SIZES), abs=1)
 
 
-def test_no_more_than_tau_calls_are_open_and_the_clock_does_not_move_meanwhile() -> None:
+def test_no_more_than_tau_calls_are_open_and_the_schedule_waits_meanwhile() -> None:
     h = driven(overlap=2)
     h.open_one()
     for _ in range(20):
@@ -83,7 +90,7 @@ def test_no_more_than_tau_calls_are_open_and_the_clock_does_not_move_meanwhile()
         for worker in h.workers.values():
             h.step(worker)
     assert len(h.rounds.open.calls) == 2
-    assert h.rounds.step(h.now) <= 2
+    assert h.rounds.clock.slot == 2
 
 
 def test_a_round_closes_at_once_when_every_live_learner_has_answered() -> None:

@@ -31,12 +31,12 @@ def test_the_end_calls_every_fragment_once_more_and_gives_up_what_nobody_answers
     assert [u.call.fragment for u in of(h.actions, Abandoned)] == [2]
     assert len(of(h.actions, Drained)) == 1
     assert all(v >= 1 for p, v in enumerate(h.rounds.accounts.versions) if p != 2)
-    assert h.rounds.step(h.now) == 1
+    assert h.rounds.clock.t == 1
 
 
 def draining_with_one_call_left_open() -> RoundsDriver:
     """Two learners and a quorum of two; global step T is reached while the second call still waits for answers."""
-    h = driven(2, quorum=2, steps=2)
+    h = driven(2, quorum=2, steps=4)
     for worker in h.workers.values():
         assert h.answer(worker, h.open_one()) == ""
     h.tick()
@@ -188,13 +188,13 @@ def test_a_syncer_that_stops_sleeps_until_something_is_due() -> None:
         assert h.rounds.next_deadline(h.now) > h.now
 
 
-def test_a_step_that_is_said_to_take_no_time_at_all_moves_the_clock_to_the_next_slot_at_most() -> None:
+def test_a_step_that_is_said_to_take_no_time_at_all_does_not_move_the_global_step() -> None:
     h = driven(1)
     h.open_one()
     h.workers["w0"].step_seconds = 5e-324
     h.hear(h.workers["w0"])
-    slot = h.rounds.clock.slot
-    assert h.rounds.step(h.now + 1.0) < h.rounds.clock.schedule.step_of(slot) + 1
+    h.tick(1.0)
+    assert h.rounds.clock.t == h.workers["w0"].steps
 
 
 @pytest.mark.parametrize("answers", [True, False])
