@@ -142,9 +142,12 @@ class Clock:
 
     # --- slots -------------------------------------------------------------------------------------------------------
     def opens_at(self, members: Membership, now: float) -> float:
-        """Return when the next slot is due to open; infinity while the first one waits for learners to begin."""
+        """Return when the next slot is due to open; infinity until learners have begun, and just before the end."""
         if self._begins_at is None:
             return math.inf if self._awaits_first_steps(members, now) else now
+        seconds_left = (self.settings.steps - self.t) * self.step_seconds
+        if self.plan.horizon > seconds_left:
+            return math.inf  # the round would begin after the last step, and only hold up its fragment's last round
         return self._begins_at + self.interval_seconds - self.plan.horizon
 
     def _awaits_first_steps(self, members: Membership, now: float) -> bool:

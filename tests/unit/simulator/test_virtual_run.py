@@ -166,6 +166,12 @@ def test_answers_that_are_long_under_way_are_merged() -> None:
     assert (outcome.metrics.merges or 0) >= 30
 
 
+def test_a_far_learner_delays_the_final_model_by_one_round_trip() -> None:
+    plan = ClusterPlan(learners=3, machines="3:rtt_ms=8000")
+    outcome = in_cluster(counting((), sync_every=24, fragments=12), plan, FailureModel()).run()
+    assert outcome.virtual_seconds == pytest.approx(60 + 8, abs=2)
+
+
 def test_a_pause_between_two_steps_passes_for_a_long_step_as_in_a_real_loop(tmp_path: Path) -> None:
     def with_a_pause() -> Iterator[Stretch]:
         for number in count():
