@@ -24,13 +24,21 @@ STARTUP_STEPS = 3
 """The steps of a virtual run that are in no cycle: two before the first round, and `OVERRUN_STEPS`."""
 H_24: Mapping[str, Any] = {"sync_every": 24}
 FAST_LINK: Mapping[str, Any] = {"sync_every": 3, "adopt": "rebase"}
+WITH_HYBRID = ("quick", "speedup", "defaults", "wan")
+"""The suites that use the default adoption. The others use --adopt overwrite, as their published results did."""
 
 
 def suite(name: str) -> Suite:
     """Return the suite called `name`, or raise SettingError."""
     if name not in SUITES:
         raise SettingError(f"no suite is named {name!r}; there are {', '.join(SUITES)}, and full for all of them")
-    return SUITES[name](name)
+    found = SUITES[name](name)
+    cells = (cell if cell.method == "decoupled" and name in WITH_HYBRID else _overwriting(cell) for cell in found.cells)
+    return replace(found, cells=tuple(cells))
+
+
+def _overwriting(cell: Cell) -> Cell:
+    return replace(cell, settings={"adopt": "overwrite", **cell.settings})
 
 
 def _methods(task: TaskSettings, learners: int, steps: int, **fields: Any) -> dict[str, Cell]:
@@ -198,9 +206,9 @@ def _defaults(name: str) -> Suite:
         "without flattening": NOT_FLATTENED,
         "Nesterov instead of flattening": NESTEROV,
         "H=24": H_24,
-        "auto": {"sync_every": AUTO, "adopt": "hybrid"},
+        "auto": {"sync_every": AUTO},
         "f32": {"codec_up": "f32", "codec_down": "f32"},
-        "rebase": {"adopt": "rebase"},
+        "overwrite": {"adopt": "overwrite"},
     }
     changed = [replace(base, name=label, settings=each) for label, each in settings.items()]
     changed.append(replace(base, name="Muon", task=replace(base.task, inner_optimizer="muon")))
