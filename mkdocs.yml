@@ -90,6 +90,7 @@ nav:
       - concepts/life-of-a-fragment.md
       - concepts/merge.md
       - concepts/quorum.md
+      - concepts/progress.md
       - failures.md
       - Security: repository/SECURITY.md
       - design.md

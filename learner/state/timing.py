@@ -42,7 +42,7 @@ class Progress:
 class RunClock:
     """Estimates the global step between the syncer's messages. It decreases only if the model is rolled back.
 
-    A global step is a step of one learner, the pacer, which simply counts its own (see docs/run-length.md).
+    A global step is a step of one learner, the pacer, which simply counts its own (docs/concepts/progress.md).
 
     The other learners scale their own steps. If the recent merges were 24 global steps and 12 local steps apart, a
     local step is worth 2 global steps, and three of them after a merge at step 100 make about 106. Time alone adds
