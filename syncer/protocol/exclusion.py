@@ -124,11 +124,11 @@ class LossScreen:
             recent = (each for each in members.values() if each.state != "left" and now - each.heard_at < PEER_SECONDS)
             site = (each for each in recent if each.site == member.site)
             # A slow learner's loss may date from its previous report, and the weights behind it from a cycle earlier.
-            self._judge(member.name, list(islice(site, MAX_PEERS)), since=own.times[-2] - cycle_seconds)
+            self._judge(member, list(islice(site, MAX_PEERS)), since=own.times[-2] - cycle_seconds)
 
-    def _judge(self, name: str, site: Sequence[Member], since: float) -> None:
-        """Update the finding about `name`. `site` has the first learners on its data, in the order of their joins."""
-        own = self._histories[name]
+    def _judge(self, learner: Member, site: Sequence[Member], since: float) -> None:
+        """Update the finding about a learner. `site` has the first ones on its data, in the order of their joins."""
+        name, own = learner.name, self._histories[learner.name]
         others = [member.name for member in site if member.name != name and member.is_present]
         peers = {peer: self._histories[peer] for peer in others if peer in self._histories}
         levels = {peer: level for peer, history in peers.items() if (level := history.level_since(since)) is not None}
@@ -141,7 +141,9 @@ class LossScreen:
         is_high = 2 * len(accusers) > len(limits)
         is_lasting = is_high and any(own.streaks[peer].reports >= WARNING_REPORTS for peer in accusers)
         is_trusted = not self._has_keys or _is_trusted(accusers, others, senior=site[0].name)
-        is_confirmed = is_high and is_trusted and len(accusers) > 1  # of two learners, either may be the wrong one
+        # A dataset of another size may just be harder. And of two learners, either may be the wrong one.
+        alike = [each for each in site if each.name in accusers and each.dataset_size == learner.dataset_size]
+        is_confirmed = is_high and is_trusted and len(alike) > 1
 
         # Noise does not end a finding: a bad learner's loss becomes erratic once its work is overwritten.
         earlier = self.findings.pop(name, None)

@@ -115,7 +115,7 @@ class OutlierMonitor:
 
 def _loss_warning(member: Member, loss: float, peer_loss: float) -> str:
     if member.is_excluded:
-        effect = "it is excluded from the merges until its loss recovers (--no-exclude-outliers turns this off), so"
+        effect = "it is excluded until its loss recovers (unless a run starts with --no-exclude-outliers), so"
     else:
         effect = "its deltas are still merged and can ruin the model, so stop it and"
     return (

@@ -120,3 +120,11 @@ def test_a_learner_that_lags_is_not_named(cycle_seconds: float, lagging: Callabl
     run = Run("a b c", cycle_seconds)
     run.train(150, sound, sound, lagging)
     assert not run.ever_named
+
+
+def test_a_dataset_of_another_size_is_named_but_not_excluded() -> None:
+    run = Run("a b c")
+    for member, size in zip(run.members.values(), (1000, 1000, 7000), strict=True):
+        member.dataset_size = size
+    assert run.train(20, sound, sound, garbage) == []
+    assert run.ever_named == {"c"}
