@@ -146,7 +146,8 @@ class Clock:
         if self._begins_at is None:
             return math.inf if self._awaits_first_steps(members, now) else now
         seconds_left = (self.settings.steps - self.t) * self.step_seconds
-        if self.plan.horizon > seconds_left:
+        # Only a new round revises the horizon, which may date from far slower steps. It must not hold up all rounds.
+        if min(self.plan.horizon, self.cycle_seconds) > seconds_left:
             return math.inf  # the round would begin after the last step, and only hold up its fragment's last round
         return self._begins_at + self.interval_seconds - self.plan.horizon
 
