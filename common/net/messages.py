@@ -14,7 +14,7 @@ from ..epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Lease, Range
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 16
+PROTOCOL = 17
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
