@@ -112,6 +112,8 @@ def test_a_stopped_receiver_costs_a_bounded_queue_and_the_others_keep_pace_and_i
             reading = select_reader(sleeper.stdout)
             wait_for(lambda: up.send(update()) and reading(0.05), "the receiver hears")
             assert sleeper.stdout.readline() == "hears\n"
+            take_all(healthy)
+            meet(up, healthy, update())  # if the last trial messages were dropped, only a later one reveals that gap
             wait_for(lambda: not take_all(healthy) and not healthy.socket.poll(50), "the trial messages are through")
             sleeper.send_signal(signal.SIGSTOP)
             before, gaps = broker.resident_bytes(), healthy.gaps
