@@ -57,7 +57,7 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
     if status.training_loss is not None:
         rows.add_row("training loss", f"{status.training_loss:.4g} (mean over learners)")
     if "passes" in shown:
-        rows.add_row("epochs", f"{shown['passes']:.2f} by all learners together")
+        rows.add_row("passes", f"{shown['passes']:.2f} over the data, by all learners together")
     for name in ("steps", "merges", "faults"):
         if shown[name] is not None:
             rows.add_row(name, str(shown[name]))

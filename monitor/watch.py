@@ -135,7 +135,7 @@ def _position(status: RunStatus) -> str:
     metrics = status.metrics
     passes = f" ({metrics.passes_total:.3g} passes in total)" if metrics.passes_total else ""
     if metrics.passes is not None and metrics.passes_total:
-        passes = f" (epoch {metrics.passes:.2f} of {metrics.passes_total:.4g})"
+        passes = f" (pass {metrics.passes:.2f} of {metrics.passes_total:.2f})"
     return f"step {_number(metrics.step, '')}/{metrics.steps_total}{passes}"
 
 

@@ -20,7 +20,9 @@ MIN_CYCLE_STEPS = 2
 """A learner takes one step to answer a call and one to adopt the merge, so even at H = 1 a cycle takes this long."""
 
 
-def merged_share(settings: RunSettings, sync_every: int, delay_steps: float, upload_steps: float) -> float:
+def merged_share(
+    settings: RunSettings, sync_every: int, delay_steps: float, upload_steps: float, slowdown: float = 1.0
+) -> float:
     """Estimate the share of a learner's work that reaches the model, if its deltas arrive in time.
 
     An update overwrites the steps since the fragment was captured, unless the learner rebases. With H = 24 and a delay
@@ -32,9 +34,10 @@ def merged_share(settings: RunSettings, sync_every: int, delay_steps: float, upl
         sync_every: The run's current H.
         delay_steps: Global steps from a capture until the learner adopts the merge, including one step of its own.
         upload_steps: Global steps that it takes to upload one delta of every fragment.
+        slowdown: Global steps in one step of its own. Hybrid adoption counts a learner's own steps.
     """
     cycle_steps = max(MIN_CYCLE_STEPS, sync_every)
-    keeps_steps = delay_steps < cycle_steps and settings.rebases(round(delay_steps))
+    keeps_steps = delay_steps < cycle_steps and settings.rebases(math.ceil(delay_steps / slowdown))
     kept = 1.0 if keeps_steps else max(0.0, 1 - delay_steps / cycle_steps)
     uplink_steps = UTILIZATION * sync_every
     return kept * uplink_steps / max(uplink_steps, upload_steps)

@@ -70,6 +70,7 @@ def settings(**changes: Any) -> RunSettings:
         "grace_seconds": 0.0,
         "max_lead": 0.0,
         "weighting": "paper",
+        "adopt": "overwrite",
         "codec_up": "f32",
         "codec_down": "f32",
     }

@@ -107,11 +107,11 @@ class Exactness:
             self.adoptions.append(torch.equal(vector, public))
 
 
-def train(how: str, steps: int = STEPS) -> dict[str, Any]:
+def train(how: str, steps: int = STEPS, **changes: Any) -> dict[str, Any]:
     """Train through rounds with a manual syncer."""
     model = made_on_meta() if how == "meta" else sharded(Model().to(DEVICE), how)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-3)
-    return train_model(model, optimizer, steps, Model(), state_of)
+    return train_model(model, optimizer, steps, Model(), state_of, **changes)
 
 
 def train_model(
@@ -120,10 +120,11 @@ def train_model(
     steps: int,
     plain: nn.Module,
     gather: Callable[[nn.Module], dict[str, Tensor]],
+    **changes: Any,
 ) -> dict[str, Any]:
     """plain: the same model without shards."""
     found: dict[str, Any] = {"progress": []}
-    with run() as (address, syncer):
+    with run(**changes) as (address, syncer):
         rounds = Lockstep(syncer, steps) if syncer else None
         exact = Exactness(rounds, syncer, plain) if rounds and syncer else None
         with decoupled_diloco.join(address, model, optimizer, name="me") as session:
@@ -470,6 +471,8 @@ def restored_state(folder: str) -> list[dict[str, Any]]:
 
 
 SCENARIOS: dict[str, Callable[[], Any]] = {
+    "ddp-hybrid": lambda: train("ddp", 6, adopt="hybrid"),
+    "fsdp-hybrid": lambda: train("fsdp", 6, adopt="hybrid"),
     "another-epoch": another_epoch,
     "frozen-base": lambda: frozen_base(sys.argv[1]),
     "restored-state": lambda: restored_state(sys.argv[1]),

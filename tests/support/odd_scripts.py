@@ -22,9 +22,9 @@ def model_of(value: float, dtype: torch.dtype = torch.float32) -> nn.Module:
     return model
 
 
-def syncer_at(broker: str) -> ManualSyncer:
+def syncer_at(broker: str, **changes: Any) -> ManualSyncer:
     """A run with one fragment, whose version 0 is `model_of(5.0)`."""
-    return ManualSyncer(broker, settings(fragments=1, codec_up="int8", codec_down="int4"), model_of(5.0))
+    return ManualSyncer(broker, settings(fragments=1, codec_up="int8", codec_down="int4", **changes), model_of(5.0))
 
 
 def member(broker: str, model: nn.Module, **more: Any) -> Session:

@@ -301,7 +301,7 @@
     $("position").textContent = total || run.step ? `Step ${whole(run.step)}${total}` : isStale() ? "" : "Not started";
     const isMoving = !isOver() && !isStale() && !run.blocked;
     $("pace").textContent = [
-      run.passes != null && run.passes_total && `epoch ${run.passes.toFixed(2)} of ${run.passes_total}`,
+      run.passes != null && run.passes_total && `pass ${run.passes.toFixed(2)} of ${run.passes_total.toFixed(2)}`,
       isMoving && run.tokens_per_second && `${compact(run.tokens_per_second)} tokens/s`,
       run.seconds && `${duration(run.seconds)} elapsed`,
       isMoving && run.seconds_left != null && `${duration(run.seconds_left)} left`,

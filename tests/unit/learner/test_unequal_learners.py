@@ -58,7 +58,7 @@ def test_a_merge_of_three_batch_sizes_is_their_mean_weighted_by_tokens() -> None
         "b": Regression(2, ROWS, micro_batches=2),
         "c": Regression(3, 4 * ROWS, dtype=torch.bfloat16),
     }
-    run_of(learners, regression(), steps=12, sync_every=12, codec_up="f32", codec_down="f32").run()
+    run_of(learners, regression(), steps=12, sync_every=12, codec_up="f32", codec_down="f32", adopt="overwrite").run()
     weighted, total = torch.zeros(1, 8), 0.0
     for learner, tokens_per_step in zip(learners.values(), (4, 8, 16), strict=True):
         assert learner.first_merge is not None

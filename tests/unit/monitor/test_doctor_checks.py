@@ -74,7 +74,7 @@ def link(rtt_ms: float, up: float, down: float) -> Link:
 @pytest.mark.parametrize(
     ("measured", "status", "facts"),
     [
-        (link(1, 1000, 1000), "ok", ["8.59 Mbit/s", "96%"]),
+        (link(1, 1000, 1000), "ok", ["8.59 Mbit/s", "100%"]),
         (link(200, 20, 50), "ok", ["8 s"]),
         (link(20, 100, 12), "warn", ["downlink", "--sync-every 35", "24"]),
         (link(20, 100, 5), "fail", ["cannot join", "downlink"]),

@@ -26,7 +26,7 @@ PARAMETERS, STEP_SECONDS = 10**7, 0.25
 
 
 def cluster(steps: int, sync_every: int = ADAPTIVE, tape: Path | None = None, **plan: Any) -> VirtualRun:
-    settings = RunSettings(steps=steps, sync_every=sync_every, adopt="hybrid" if sync_every == AUTO else "overwrite")
+    settings = RunSettings(steps=steps, sync_every=sync_every)
     run = counting_run(settings, PARAMETERS, 1000, tape=tape)
     machines = ClusterPlan(**{"step_seconds": STEP_SECONDS, "cost_only": True, "params": PARAMETERS} | plan)
     return in_cluster(run, replace(machines, latency_seconds=0.001), FailureModel())

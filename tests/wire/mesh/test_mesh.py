@@ -59,6 +59,13 @@ def test_captures_and_adoptions_of_a_mesh_are_those_of_the_whole_model_bit_for_b
     assert captures == adoptions == [True] * (mesh_training.STEPS // 2)
 
 
+def test_every_rank_keeps_its_latest_step_as_one_process_does(found: Found) -> None:
+    expected = mesh_training.train("alone", 6, adopt="hybrid")
+    assert not any(expected["exact"][1]), "no adoption has overwritten the fragment"
+    for part in (*found("ddp-hybrid"), *found("fsdp-hybrid")):
+        torch.testing.assert_close(part["model"], expected["model"], rtol=0, atol=1e-6)
+
+
 def test_a_model_that_was_sharded_before_it_had_values_is_trained_as_well(found: Found) -> None:
     first, second = found("meta")
     assert first["exact"] == ([True] * 3, [True] * 3)

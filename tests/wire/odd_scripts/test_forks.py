@@ -6,7 +6,6 @@ import ctypes
 import os
 import sys
 import threading
-import time
 import warnings
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -212,11 +211,10 @@ def test_a_learner_whose_model_changes_leaves_with_a_message(broker: str) -> Non
         with join(broker, model, optimizer, name="me", run="r") as session:
             optimizer.add_param_group({"params": [nn.Parameter(torch.ones(3, dtype=torch.float32, device="cpu"))]})
             while True:  # the structure is compared once a second
-                time.sleep(0.01)  # or the run would be over before that
                 trained(model, optimizer)
                 session.step(tokens=10)
 
-    with syncer_at(broker) as syncer:
+    with syncer_at(broker, steps=10**9) as syncer:
         with raises_with(SettingError, "group 1", "SGD", [3]):
             script()
         assert syncer.wait_for(Goodbye)[0].reason == "failed"
