@@ -147,8 +147,14 @@ def table(results: Iterable[tuple[Trial, Result]]) -> str:
     lines = ["| Job | Learners | Seeds | Alone | Default | Unscaled |", "|---|---|---|---|---|---|"]
     for job, learners in sorted({(job, learners) for job, learners, method in losses if method != "alone"}):
         columns = [losses[job, 1, "alone"], losses[job, learners, "default"], losses[job, learners, "unscaled"]]
-        if seeds := set(columns[0]).intersection(*columns):
-            alone, *others = (fmean(column[seed] for seed in seeds) for column in columns)
-            cells = " | ".join(f"{loss:.3f} ({loss / alone - 1:+.1%})" for loss in others)
-            lines.append(f"| {job} | {learners} | {len(seeds)} | {alone:.3f} | {cells} |")
+        if seeds := set.intersection(*(set(column) for column in columns if column)):
+            alone, *others = (fmean(column[seed] for seed in seeds) if column else None for column in columns)
+            cells = " | ".join(_cell(loss, alone) for loss in others)
+            lines.append(f"| {job} | {learners} | {len(seeds)} | {_cell(alone)} | {cells} |")
     return "\n".join(lines)
+
+
+def _cell(loss: float | None, alone: float | None = None) -> str:
+    if loss is None:
+        return "not run"
+    return f"{loss:.3f}" if alone is None else f"{loss:.3f} ({loss / alone - 1:+.1%})"

@@ -69,9 +69,9 @@ def test_broker() -> None:
 
 @pytest.mark.slow
 def test_wan() -> None:
-    options = "--learners 2 --machines 2:rtt_ms=200,up_mbit=5 --million 0.1 --step-seconds 0.1 --steps 72"
+    options = "--learners 2 --machines 2:rtt_ms=400,up_mbit=5 --million 0.1 --step-seconds 0.1 --steps 72"
     near, far = measured("wan", *options.split())["learners"]
-    assert far["rtt_ms"] >= 200
+    assert far["rtt_ms"] >= 400
     assert near["merged_share"] > 0
     assert near["planned_share"] > far["planned_share"] > 0.7
 
