@@ -52,8 +52,8 @@ USES: Mapping[Method, Collection[str]] = {
     "decoupled": {f.name for kind in (Ablation, ClusterPlan, FailureModel) for f in fields(kind)},
 }
 """Fields of a cell's variant, cluster and failures that each method supports. Any other field is an error."""
-TOKEN_TOLERANCE = 0.002
-"""Relative tolerance of equal tokens."""
+TOKEN_TOLERANCE, RETRAINING_TOLERANCE = 0.002, 0.015
+"""Relative tolerance of equal tokens in the search for a length, and in the run that is then trained."""
 MAX_STRETCH = 32
 """Maximum factor by which a run is lengthened."""
 CURVE_POINTS = 12
@@ -241,6 +241,10 @@ class _Curve:
         seconds = cell.steps * cell.cluster_plan().step(FailureModel(**cell.failures).step_seconds)
         self._due = [seconds * n / CURVE_POINTS for n in range(1, CURVE_POINTS)] if cell.has_curve else []
 
+    def restart(self) -> None:
+        self._due[:0] = [seconds for seconds, _ in self.points]
+        self.points.clear()
+
     def advance(self, now: float, model: Callable[[], nn.Module]) -> None:
         """Evaluate `model()`, which has been the global model since the last call, if a time has come due."""
         while self._due and self._due[0] < now:
@@ -329,11 +333,23 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curv
     plan, failures, settings = cell.cluster_plan(), FailureModel(**cell.failures), cell.run_settings(seed)
     settings = replace(settings, steps=max(1, settings.steps - OVERRUN_STEPS))
     if cell.equal_tokens:
-        settings = replace(settings, steps=_steps_for_equal_tokens(plan, failures, settings, task))
+        steps, wanted = _steps_for_equal_tokens(plan, failures, settings, task)
+        trial = _virtual_run(cell, replace(settings, steps=steps), task, model, curve)
+        if math.isclose(trial.metrics["tokens_merged"], wanted, rel_tol=RETRAINING_TOLERANCE):
+            return trial
+        # Under failures, the same number of global steps can take a few more inner steps in a cost-only run.
+        settings = replace(settings, steps=round(steps * wanted / trial.metrics["tokens_merged"]))
+        model = task.model(seed)
+        curve.restart()
     elif cell.equal_time:
         cut = version_zero(settings, task).plan
         counted = replace(settings, seed=seed if plan.chips or plan.absent else 0, fragments=cut.P)
         settings = replace(settings, steps=_steps_for_equal_time(plan, failures, counted, cut.parameters, cell.steps))
+    return _virtual_run(cell, settings, task, model, curve)
+
+
+def _virtual_run(cell: Cell, settings: RunSettings, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+    plan, failures = cell.cluster_plan(), FailureModel(**cell.failures)
     state = version_zero(settings, task, cell.variant.merge, model)
     trainee_of: TraineeOf = partial(TaskTrainee, task=task)
     if cell.variant.moments != "fresh":
@@ -370,8 +386,10 @@ def _steps_for_equal_time(
         settings = replace(settings, steps=min(settings.steps - 1, math.ceil(settings.steps * budget_steps / taken)))
 
 
-def _steps_for_equal_tokens(plan: ClusterPlan, failures: FailureModel, settings: RunSettings, task: Task) -> int:
-    """T with which this cluster merges as many tokens as `settings.steps` would without failures and stragglers.
+def _steps_for_equal_tokens(
+    plan: ClusterPlan, failures: FailureModel, settings: RunSettings, task: Task
+) -> tuple[int, int]:
+    """Return T with which this cluster merges as many tokens as a healthy one in `settings.steps`, and that number.
 
     Found by cost-only runs: failures depend on the seed and not on the training. SettingError if the run would be too
     long.
@@ -395,4 +413,4 @@ def _steps_for_equal_tokens(plan: ClusterPlan, failures: FailureModel, settings:
             below = middle
         else:
             above = middle
-    return above
+    return above, wanted
