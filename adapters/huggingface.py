@@ -19,7 +19,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from torch import distributed
+from torch import Tensor, distributed
 
 from ..common.errors import DilocoError, MissingLibrary, SettingError
 from ..learner.mesh.topology import learner_group
@@ -38,6 +38,8 @@ _TIMINGS = ("_runtime", "_per_second", "_model_preparation_time")
 """Suffixes of evaluation metrics that describe the machine instead of the model."""
 _SUPERVISED_TRAINERS = ("Trainer", "SFTTrainer", "DPOTrainer", "RewardTrainer")
 """The trainers of transformers and TRL that minimize a fixed loss on fixed data."""
+LOSS_STEPS = 10
+"""The run gets the mean loss of at most this many steps. The Trainer's default of 500 would hide a bad learner."""
 
 
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
@@ -70,8 +72,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._options = options | {"address": address, "stop_run": stop_run}
         self._batches: list[Any] = []
         """Micro-batches of the current step."""
-        self._loss: float | None = None
-        """The loss logged since the last step, if any."""
+        self._loss_sum: Tensor | None = None
+        self._loss_steps = 0
+        """The loss that has not been reported yet, and the steps that it covers."""
         self._epoch_began_at = self._resumed_step = 0
         self._shares_rows = False
         if copy_number() > 1:  # train() looks for the checkpoint before it calls any hook
@@ -85,6 +88,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         wrappers: dict[str, Callable[..., Any]] = {
             "_run_epoch": self._run_epochs,
             "get_batch_samples": self._fetch,
+            "training_step": self._add_loss,
             "_maybe_log_save_evaluate": self._with_global_weights,
             "_finalize_training": self._finalize,
         }
@@ -103,7 +107,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         options: dict[str, Any] = {
             "steps": state.max_steps,
             "epochs": None if args.max_steps > 0 else args.num_train_epochs,
-            "loss_should_fall": _has_supervised_loss(trainer),
+            "loss_should_fall": _loss_should_fall(trainer),
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
         }
         if has_length(train_dataloader):
@@ -111,7 +115,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         options["dataset_size"] = count_rows([train_dataloader])
         training = Training(trainer.model, trainer.optimizer, state.global_step, options | self._options)
         self._training = training
-        self.session, self._loss, self._resumed_step = training.session, None, state.global_step
+        self.session, self._resumed_step = training.session, state.global_step
+        self._loss_sum, self._loss_steps = None, 0
         training.cleanup.callback(weakref.finalize(self, self.session.abort, DilocoError("train() failed")).detach)
         training.follow(trainer.lr_scheduler)
         training.report_copies(handler.callbacks)
@@ -146,7 +151,11 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._reseed_if_resumed()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        loss, self._loss = self._loss, None
+        loss = None
+        self._loss_steps += 1
+        if self._loss_steps >= min(state.logging_steps or LOSS_STEPS, LOSS_STEPS):
+            loss = None if self._loss_sum is None else self._loss_sum / self._loss_steps
+            self._loss_sum, self._loss_steps = None, 0
         self._training.step(sum(map(count_tokens, self._batches)), loss, self._batches)
         control.should_training_stop |= not self._training.active
         if self.session.finished:
@@ -158,7 +167,6 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             _request_last_checkpoint(args, state, control)
 
     def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
-        self._loss = logs.get("loss", self._loss)
         if hasattr(self, "_training"):  # evaluate() may be called before train()
             names = [name for name in logs if name.startswith("eval_") and not name.endswith(_TIMINGS)]
             values = {name: logs[name] for name in names}
@@ -170,6 +178,15 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
     def _log(self, log: Callable[..., None], logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         log(logs | self.session.run_metrics if "loss" in logs else logs, *args, **kwargs)
+
+    def _add_loss(self, training_step: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        """Add up the losses of the micro-batches, which the Trainer has already divided by their number."""
+        loss = training_step(*args, **kwargs)
+        # A batch whose labels are all masked has a NaN loss, which is no divergence. With this filter, the Trainer
+        # waits for the device anyway.
+        if not self._trainer.args.logging_nan_inf_filter or loss.isfinite():
+            self._loss_sum = loss.detach().float() + (0 if self._loss_sum is None else self._loss_sum)
+        return loss
 
     def _claim_directory(self, wanted: str) -> str:
         """Claim one directory for all ranks of this learner."""
@@ -273,12 +290,15 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             self._training.wrap(callback, name, wrapper)
 
 
-def _has_supervised_loss(trainer: Any) -> bool:
-    """Whether library code that is known to be supervised computes the loss. Any other code may compute anything."""
+def _loss_should_fall(trainer: Any) -> bool | None:
+    """Return True for library code that is known to be supervised, False for RL, and None for any other code."""
+    if hasattr(trainer, "reward_funcs"):
+        return False
     owners = [cls for cls in type(trainer).__mro__ if vars(cls).keys() & {"compute_loss", "training_step"}]
     is_known_trainer = all(cls.__name__ in _SUPERVISED_TRAINERS and _is_library_class(cls) for cls in owners)
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
-    return is_known_trainer and trainer.compute_loss_func is None and _is_library_class(type(model))
+    is_supervised = is_known_trainer and trainer.compute_loss_func is None and _is_library_class(type(model))
+    return True if is_supervised else None
 
 
 def _is_library_class(cls: type) -> bool:
