@@ -389,7 +389,7 @@ class ScriptLength(NamedTuple):
     """Whether the script specifies its length in epochs."""
     shared_data: bool = True
     dataset_size: int = 0
-    loss_should_fall: bool = False
+    loss_should_fall: bool | None = None
 
     @property
     def is_shared(self) -> bool:

@@ -30,7 +30,7 @@ def script_length(
     *,
     shared_data: bool,
     dataset_size: int | None = None,
-    loss_should_fall: bool = False,
+    loss_should_fall: bool | None = None,
 ) -> ScriptLength:
     """Validate and combine the arguments of join(). Raises SettingError."""
     given: dict[str, object] = {"steps": steps, "epochs": epochs, "steps_per_epoch": steps_per_epoch}
@@ -60,7 +60,7 @@ def script_length(
         epochs is not None,
         bool(shared_data),
         round(dataset_size or 0),
-        bool(loss_should_fall),
+        None if loss_should_fall is None else bool(loss_should_fall),
     )
 
 

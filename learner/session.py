@@ -114,7 +114,7 @@ def join(
     shared_data: bool = True,
     dataset_size: int | None = None,
     data_hash: str = "",
-    loss_should_fall: bool = False,
+    loss_should_fall: bool | None = None,
     key: KeySource | str | None = None,
     join_timeout_seconds: float = 60.0,
     orphan_timeout_seconds: float = 600.0,
@@ -168,8 +168,8 @@ def join(
             weighted like private sites, and do not share epochs.
         loss_should_fall: Whether a lower training loss means a better model, as with cross-entropy, but not with policy
             gradients or GANs. If True, the run warns when the loss passed to step() rises or stays flat, and excludes a
-            learner whose loss is far above its peers'. The run's first learner decides. An evaluation loss is always
-            judged.
+            learner whose loss is far above its peers'. By default, it becomes True if the first `eval_loss` given to
+            Session.log() is within a factor of 2 of the training loss. The run's first learner decides.
         key: A key file's path or text, if the broker requires a key (see `diloco keys new`). Defaults to DILOCO_KEY.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
         orphan_timeout_seconds: Seconds to train without a syncer heartbeat before step() raises Orphaned.

@@ -14,7 +14,7 @@ from ..epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Lease, Range
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 17
+PROTOCOL = 18
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -382,7 +382,7 @@ class Hello(Identified, kind="hello"):
     in_epochs: bool = _f(_flag, default=False)
     shared_data: bool = _f(_flag, default=True)
     dataset_size: int = _f(_whole(0, MAX_DATASET_SIZE), default=0)
-    loss_should_fall: bool = _f(_flag, default=False)
+    loss_should_fall: bool | None = _f(_or_none(_flag), default=None)
     """These six are the script's ScriptLength."""
     bulk_proven: bool = _f(_flag)
     """The sender has read the broker's subscription on its bulk socket, so that deltas will not be lost silently."""

@@ -69,7 +69,7 @@ from .actions import (
 from .admission import Admission, Reply
 from .coordinator import Coordinator
 from .end_of_run import EndOfRun, describe_missing_work
-from .exclusion import LossScreen
+from .exclusion import LossScreen, is_training_loss
 from .fragment_store import FragmentStore
 from .heartbeats import Heartbeats, News
 from .start_gate import run_length, site_of
@@ -123,8 +123,9 @@ class SyncerCore:
         self.config, self.settings, self.epoch = config, config.settings, epoch
         self.steps = 0 if config.open_length else config.settings.steps
         """The run's length; 0 until the first learner has determined it."""
-        self.loss_should_fall = False
-        """Whether a lower training loss is known to mean a better model. The first learner declares it."""
+        self.loss_should_fall: bool | None = None
+        """Whether a lower training loss means a better model. The first learner declares it, or leaves it None until
+        the first evaluation."""
         self._screen = LossScreen(has_keys=config.key is not None)
         self._lowest_evaluation: Evaluation | None = None
         """It is in every log entry, because marking the best model may have to wait for a slow checkpoint."""
@@ -194,7 +195,7 @@ class SyncerCore:
     def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
         """After `serve`: continue from the bookkeeping that `wal.replay` returned."""
         assert self.coordinator is not None  # noqa: S101 `serve` comes first
-        self.loss_should_fall = bookkeeping.get("loss_should_fall", False)
+        self.loss_should_fall = bookkeeping.get("loss_should_fall")
         self.store.weigher.load_json(bookkeeping["weigher"])
         self._screen.load_json(bookkeeping["high_losses"])
         self.status.outliers.load_json(bookkeeping["outliers"])
@@ -401,7 +402,9 @@ class SyncerCore:
             self.actions.event("returned", learner=member.name)
             if self.phase is Phase.FINISHED:
                 self.end_of_run.wait_for(member.who)
-        if self.loss_should_fall:
+        if self.loss_should_fall is None and self._lowest_evaluation is not None:
+            self.loss_should_fall = is_training_loss(self._lowest_evaluation.loss, coordinator.members.live())
+        if self.loss_should_fall is not False:
             self._screen.report(member, coordinator.members.by_name, coordinator.rounds.clock.cycle_seconds, now)
         with self.optional("advice"):
             self.status.duplicates.record(heartbeat)
@@ -628,7 +631,7 @@ class SyncerCore:
             self.save(now)
 
     def _update_exclusions(self, now: float) -> None:
-        if not self.settings.exclude_outliers:
+        if not (self.settings.exclude_outliers and self.loss_should_fall):
             return
         members = self._rounds.members
         before, names = members.excluded(), self._screen.excluded(members.by_name, self.settings.quorum, now)
@@ -806,7 +809,7 @@ class SyncerCore:
             missing_work=self.end_of_run.missing_work,
             model_hash=self.end_of_run.model_hash,
             sync_choice=self.wal.durable.sync_choice,
-            loss_should_fall=self.loss_should_fall,
+            loss_should_fall=bool(self.loss_should_fall),
             high_losses={name: (each.loss, each.peer_loss) for name, each in self._screen.findings.items()},
             seeder=seeding.who[0] if seeding else "",
             seed_progress_at=seeding.progress_at if seeding else 0.0,

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from statistics import median
+from statistics import median, median_low
 from typing import Any, NamedTuple
 
 from ..rounds.membership import PRIVATE_SITE, Member
@@ -36,6 +36,21 @@ MAX_PEERS = 8
 ABSENCE_SECONDS = 10.0
 """An exclusion outlasts the quorum by this long. Otherwise bad deltas would be merged whenever a run is stopped or
 restarted, because learners leave and return one by one."""
+SAME_LOSS_RATIO = 2.0
+"""Before a model overfits, its validation loss is within this factor of the loss of a batch."""
+
+
+def is_training_loss(evaluation: float, members: Collection[Member]) -> bool | None:
+    """Return whether a run's first evaluation measures its training loss. None until most learners have reported one.
+
+    A script that ranks its models by that loss has said that it should fall. One that trains a policy or a GAN ranks
+    them by something else, such as an error rate or a distance, which rarely matches its training loss.
+    """
+    losses = [member.loss for member in members if member.loss is not None]
+    if 2 * len(losses) <= len(members):
+        return None
+    typical = median_low(losses)
+    return 0 < typical / SAME_LOSS_RATIO <= evaluation <= typical * SAME_LOSS_RATIO
 
 
 class HighLoss(NamedTuple):
@@ -109,7 +124,7 @@ class LossScreen:
         self._histories: dict[str, _History] = {}
 
     def report(self, member: Member, members: Mapping[str, Member], cycle_seconds: float, now: float) -> None:
-        """Judge the loss in a learner's latest heartbeat. Call this only if a lower loss means a better model."""
+        """Compare the loss in a learner's latest heartbeat with its peers'."""
         if member.loss is None or member.site.startswith(PRIVATE_SITE):
             self.forget(member.name)  # a finding may be left from an earlier process of this name
             return

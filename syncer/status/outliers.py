@@ -67,13 +67,18 @@ class OutlierMonitor:
             self.shares[answer.who[0]] = self.shares.get(answer.who[0], 0.0) + share * newest
             self._record(*answer.who).clips.append(clip)
 
-    def update(self, live: Sequence[Member], high_losses: Mapping[str, tuple[float, float]]) -> None:
+    def update(
+        self, live: Sequence[Member], high_losses: Mapping[str, tuple[float, float]], *, is_supervised: bool = True
+    ) -> None:
         """Update the warnings, once per heartbeat. `high_losses` maps a name to its loss and its peers'."""
         for member in live:
             if member.state != "live" or member.is_idle:
                 continue
             record, losses = self._record(*member.who), high_losses.get(member.name)
-            warning = _loss_warning(member, *losses) if losses else record.warning(member.name, self._clip_ratio)
+            if losses:
+                warning = _loss_warning(member, *losses, is_supervised=is_supervised)
+            else:
+                warning = record.warning(member.name, self._clip_ratio)
             if warning:
                 self.warnings[member.name] = warning
                 self._diverged.discard(member.name)
@@ -113,11 +118,16 @@ class OutlierMonitor:
         return record
 
 
-def _loss_warning(member: Member, loss: float, peer_loss: float) -> str:
+def _loss_warning(member: Member, loss: float, peer_loss: float, *, is_supervised: bool) -> str:
     if member.is_excluded:
         effect = "it is excluded until its loss recovers (unless a run starts with --no-exclude-outliers), so"
-    else:
+    elif is_supervised:
         effect = "its deltas are still merged and can ruin the model, so stop it and"
+    else:
+        effect = (
+            "its deltas are still merged, because the script does not pass loss_should_fall=True; if a lower loss is "
+            "better, stop it and"
+        )
     return (
         f"the training loss of {member.name} stays near {loss:.3g}, while its peers' is near {peer_loss:.3g}; "
         f"{effect} check its data and learning rate, or pass shared_data=False if its data is meant to differ"

@@ -105,7 +105,7 @@ class StatusTracker:
         else:
             progress = sum(rounds.accounts.versions)
             if syncer.phase in ("running", "draining"):
-                self.outliers.update(rounds.members.live(), syncer.high_losses)
+                self.outliers.update(rounds.members.live(), syncer.high_losses, is_supervised=syncer.loss_should_fall)
                 self._measure(rounds, sums, now, is_outage=waiting_for in ("broker", "storage"))
             run = run_metrics(rounds, sums, syncer.phase)
             awaited = {member.name for member in rounds.members.awaited()}

@@ -124,7 +124,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "in_epochs": st.booleans(),
     "shared_data": st.booleans(),
     "dataset_size": st.integers(0, 2**53),
-    "loss_should_fall": st.booleans(),
+    "loss_should_fall": st.none() | st.booleans(),
     "remaining": st.none() | tuples(FRAGMENTS),
     "batches": tuples(st.integers(0, 2**32 - 1)),
     "fragments": FRAGMENTS,

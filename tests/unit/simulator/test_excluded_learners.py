@@ -25,7 +25,10 @@ UNNOTICED_STEPS = 30
 class Team:
     """Learners a and b add 1 to every weight per step. The faster `bad` subtracts 1, and claims most tokens."""
 
-    def __init__(self, *, in_epochs: bool = False, should_fall: bool = True, **options: Any) -> None:
+    def __init__(
+        self, *, in_epochs: bool = False, should_fall: bool | None = True, eval_loss: float = 0, **options: Any
+    ) -> None:
+        self.eval_loss = eval_loss
         self.run, self.in_epochs = Run(3, **{"sync_every": 4, "compensation": "off", **options}), in_epochs
         self.recovers_at = self.others_leave_at = math.inf
         self.rows: dict[str, list[int]] = {}
@@ -37,6 +40,8 @@ class Team:
     def _train(self, me: Learner) -> None:
         name, noise, network = me.link.name, Random(me.link.name), self.run.network
         rows = me.session.sampler(range(3 * STEPS)) if self.in_epochs else range(STEPS)
+        if name == "a" and self.eval_loss:
+            me.session.log(eval_loss=self.eval_loss)
         for row in (row for _ in count() for row in rows):
             me.spend(0.2 if name == "bad" else 0.4)
             is_bad = name == "bad" and network.now < self.recovers_at
@@ -89,13 +94,30 @@ def test_it_is_readmitted_if_it_recovers_or_the_quorum_needs_it(event: str, in_e
     assert not team.run.rounds.ending.ended_early
 
 
-@pytest.mark.parametrize("options", [{"should_fall": False}, {"quorum": 3}, {"exclude_outliers": False}], ids=str)
-def test_nobody_is_excluded(options: dict[str, Any]) -> None:
+def test_a_script_that_evaluates_its_training_loss_need_not_declare_it() -> None:
+    team = Team(should_fall=None, eval_loss=2.5)
+    team.run.finish(*team.run.learners)
+    assert team.merged_steps_of_bad() <= UNNOTICED_STEPS
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ({"should_fall": False, "eval_loss": 2.5}, ""),
+        ({"should_fall": None, "eval_loss": 40}, ""),  # such as the Frechet distance of a GAN
+        ({"should_fall": None, "eval_loss": -2}, ""),  # such as a negated reward
+        ({"should_fall": None}, "loss_should_fall=True"),
+        ({"quorum": 3}, "can ruin the model"),
+        ({"exclude_outliers": False}, "can ruin the model"),
+    ],
+    ids=str,
+)
+def test_nobody_is_excluded(options: dict[str, Any], advice: str) -> None:
     team = Team(**options)
     team.run.finish()
     assert team.merged_steps_of_bad() == pytest.approx(len(team.rows["bad"]), abs=2)
     warning = team.run.network.syncer.status.outliers.warnings.get("bad", "")
-    assert ("still merged" in warning) == options.get("should_fall", True)
+    assert advice in warning if advice else not warning
 
 
 def test_the_published_methods_exclude_nobody() -> None:
