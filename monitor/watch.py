@@ -135,7 +135,8 @@ def _position(status: RunStatus) -> str:
     metrics = status.metrics
     passes = f" ({metrics.passes_total:.3g} passes in total)" if metrics.passes_total else ""
     if metrics.passes is not None and metrics.passes_total:
-        passes = f" (pass {metrics.passes:.2f} of {metrics.passes_total:.2f})"
+        planned = max(metrics.passes, metrics.passes_total)  # some of the last batches are trained twice
+        passes = f" (pass {metrics.passes:.2f} of {planned:.2f})"
     return f"step {_number(metrics.step, '')}/{metrics.steps_total}{passes}"
 
 

@@ -150,7 +150,8 @@ def train(
         saved.save_if_due(session, batches)
         if time.monotonic() - logged_at >= LOG_SECONDS:
             logged_at, run = time.monotonic(), session.progress
-            log.info("training", step=run.step, steps=run.steps, loss=round(loss, 3), local_steps=session.local_steps)
+            values = {"loss": round(loss, 3), "lr": float(f"{optimizers[0].param_groups[0]['lr']:.3g}")}
+            log.info("training", step=run.step, steps=run.steps, **values, local_steps=session.local_steps)
 
 
 def _assigned_batches(session: Session, task: Task, examples: Examples) -> Iterator[Batch]:
