@@ -72,7 +72,7 @@ from .end_of_run import EndOfRun, describe_missing_work
 from .exclusion import LossScreen, is_training_loss
 from .fragment_store import FragmentStore
 from .heartbeats import Heartbeats, News
-from .start_gate import run_length, site_of
+from .start_gate import describe_datasets, differ_in_rows, run_length, site_of
 from .weighting import CLIP_RATIO
 from .write_ahead import REQUEST_SECONDS, Milestone, PendingMerge, Records, WriteAhead, encode_entry
 
@@ -349,9 +349,9 @@ class SyncerCore:
         self._fix_length(declared, shares_epochs=length.is_shared)
         shares_epochs = self.settings.shares_epochs and length.is_shared
         if shares_epochs:
-            self._rounds.share_epochs(
-                self.steps, count, Job.of(length), site=site_of(starters[0]), limits_pace=has_keys
-            )
+            # One key can start the run under many names, so only --learners can vouch for their number.
+            trusted = max(1, min(count, self.config.learners)) if has_keys else 0
+            self._rounds.share_epochs(self.steps, count, Job.of(length), site=site_of(starters[0]), trusted=trusted)
         else:
             self._rounds.set_length(self.steps, count, length.passes_per_step(count), limits_pace=has_keys)
         if is_news:
@@ -359,6 +359,8 @@ class SyncerCore:
                 Job.of(length).describe(count, compensation) if shares_epochs else length.describe(self.steps, count)
             )
             self.actions.event("run_length", steps=self.steps, message=message)
+            if differ_in_rows(starters) and self.config.open_length:
+                self.actions.warn("dataset_differs", message=describe_datasets(starters))
         for hello in starters:
             self._hello(hello, now, real)
 

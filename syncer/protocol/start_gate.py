@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from ...common.config import ScriptLength
 from ...common.net.messages import Hello
+from ...common.printable import first_names
 from ..rounds.membership import PRIVATE_SITE, REMEMBERED, SHARED_SITE, SILENCE_SECONDS
 
 EXPECTED_SECONDS = 60.0
@@ -29,12 +30,25 @@ def site_of(hello: Hello) -> str:
     return f"hash/{hello.data_hash}" if hello.data_hash and hello.dataset_size else SHARED_SITE
 
 
+def differ_in_rows(starters: Sequence[Hello]) -> bool:
+    """Return whether learners that would share epochs have datasets of different lengths."""
+    return len({hello.dataset_size for hello in starters if length_of(hello).is_shared} - {0}) > 1
+
+
+def describe_datasets(starters: Sequence[Hello]) -> str:
+    sizes = first_names([f"{hello.name} has {hello.dataset_size} rows" for hello in starters])
+    return (
+        f"the datasets differ in length ({sizes}), so the learners cannot share their epochs, and the run takes as "
+        "long as the largest would alone; to finish sooner, give all learners the same data"
+    )
+
+
 def run_length(starters: Sequence[Hello]) -> ScriptLength:
-    """Return the script length that the run adopts: the first learner's, or with private data the largest site's."""
+    """Return the script length that the run adopts: the first learner's, or with different data the largest site's."""
     lengths = [length_of(hello) for hello in starters]
     if all(length.shared_data for length in lengths):
         has_several_datasets = len({site_of(hello) for hello in starters} - {SHARED_SITE}) > 1
-        if not has_several_datasets:
+        if not (has_several_datasets or differ_in_rows(starters)):
             return lengths[0]
         lengths = [length._replace(shared_data=False) for length in lengths]
     declared = [length for length in lengths if length.steps] or lengths

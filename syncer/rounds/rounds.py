@@ -218,10 +218,10 @@ class Rounds:
 
     @recorded
     def share_epochs(
-        self, steps: int, starters: int, job: Sequence[Any], *, site: str = SHARED_SITE, limits_pace: bool = False
+        self, steps: int, starters: int, job: Sequence[Any], *, site: str = SHARED_SITE, trusted: int = 0
     ) -> None:
         """Like `set_length`, but count the rows of all learners. `job` holds the fields of a `Job`."""
-        self.shared = SharedEpochs(Job(*job), starters, self.settings.compensation, site=site, limits_pace=limits_pace)
+        self.shared = SharedEpochs(Job(*job), starters, self.settings.compensation, site=site, trusted=trusted)
         self.shared.skip(Fraction(self.clock.t, steps))
         self.clock.pacing.start_counting(starters, self.shared.job.epochs / steps, limits_pace=False)
         self.clock.set_length(steps)

@@ -71,7 +71,8 @@ class SharedEpochs:
         starters: The number of learners at the start. A global step is as much work as one step of each of them.
         compensation: See `RunSettings.compensation`.
         site: The first learner's `Member.site`, which identifies the dataset if that learner gave a hash.
-        limits_pace: Whether to distrust learners that report rows implausibly fast.
+        trusted: With keys, how many starters the operator has announced, at least 1. Learners that report rows far
+            faster than this many could are distrusted. 0 means no limit.
 
     Attributes:
         passes: Passes over the data by all learners, including steps on rows that were not leased.
@@ -79,8 +80,8 @@ class SharedEpochs:
         steps_per_second: Global steps per second, at the learners' current speeds.
     """
 
-    def __init__(self, job: Job, starters: int, compensation: Compensation, *, site: str, limits_pace: bool) -> None:
-        self.job, self._starters, self._limits_pace = job, starters, limits_pace
+    def __init__(self, job: Job, starters: int, compensation: Compensation, *, site: str, trusted: int) -> None:
+        self.job, self._starters, self._trusted = job, starters, trusted
         self.passes, self.refills, self.steps_per_second = 0.0, 0, 0.0
         self._compensation, self._site = compensation, site
         self._done, self._remaining, self._end = 0, job.total, job.total
@@ -161,7 +162,7 @@ class SharedEpochs:
         for member in workers:
             step_seconds = member.credible_step_seconds if member.step_seconds else untimed_step_seconds
             speeds[member.name] = self._batch(member) / step_seconds
-        limit = MAX_SPEEDUP * speeds[workers[0].name] if self._limits_pace else math.inf
+        limit = MAX_SPEEDUP * speeds[workers[0].name] if self._trusted else math.inf
         return {name: min(speed, limit) for name, speed in speeds.items()}
 
     def has_same_data(self, member: Member) -> bool:
@@ -175,10 +176,9 @@ class SharedEpochs:
     def _batch(self, member: Member) -> float:
         return self.job.batch(member.epochs_per_step)
 
-    @property
-    def _global_batch(self) -> float:
-        """The part of `job.total` in one global step."""
-        return self._starters * self.job.total / self.job.steps / stretch_for(self._starters, self._compensation)
+    def _global_batch(self, learners: int) -> float:
+        """Return the part of `job.total` that this many equal learners complete in one step."""
+        return learners * self.job.total / self.job.steps / stretch_for(learners, self._compensation)
 
     @property
     def _progress(self) -> int:
@@ -209,11 +209,12 @@ class SharedEpochs:
         """
         elapsed, self._updated_at = max(0.0, now - self._updated_at), now
         reporters = [member for member in members.by_name.values() if not member.is_excluded]
-        if senior is None or not self._limits_pace:
+        if senior is None or not self._trusted:
             self._complete(reporters, self._remaining, now)
             return
         senior_steps = elapsed / (senior.step_seconds or UNTIMED_STEP_SECONDS)
-        self._allowance = min(self._allowance + (MAX_SPEEDUP - 1) * senior_steps * self._global_batch, self.job.total)
+        earned = (MAX_SPEEDUP - 1) * senior_steps * self._global_batch(self._trusted)
+        self._allowance = min(self._allowance + earned, self.job.total)
         self._complete([senior], self._remaining, now)
         self._allowance -= self._complete(reporters, int(self._allowance), now)
 
@@ -237,7 +238,7 @@ class SharedEpochs:
         for name, speed in speeds.items():
             self._holders[name].speedup = min(max(1.0, total / speed), self.job.steps)
         self._learners = max(1.0, 1 / math.fsum((speed / total) ** 2 for speed in timed))
-        self.steps_per_second = total / self._stretch / self._global_batch
+        self.steps_per_second = total / self._stretch / self._global_batch(self._starters)
 
     # --- extra passes ------------------------------------------------------------------------------------------------
     def _update_stretch(self, speeds: Sequence[float]) -> None:
@@ -270,7 +271,7 @@ class SharedEpochs:
         targets = dict.fromkeys(speeds, 0)
         for member in active:
             # A huge batch, true or not, must not keep all rows from the others.
-            batch = min(self._batch(member), MAX_SPEEDUP * self._global_batch)
+            batch = min(self._batch(member), MAX_SPEEDUP * self._global_batch(self._starters))
             steps = math.ceil(speeds[member.name] * min(seconds_left, lease_seconds) / batch - 1e-6)
             targets[member.name] = math.ceil(max(1, steps) * batch)
         return targets
@@ -316,7 +317,7 @@ class SharedEpochs:
             "job": list(self.job),
             "starters": self._starters,
             "site": self._site,
-            "limits_pace": self._limits_pace,
+            "trusted": self._trusted,
             "progress": [self._done, self.passes, self._learners],
             "rest": [self._remaining, self._end, self._stretch],
             "unleased": list(self._unleased),
@@ -327,9 +328,7 @@ class SharedEpochs:
 
     @classmethod
     def from_json(cls, state: Mapping[str, Any], compensation: Compensation, now: float) -> SharedEpochs:
-        epochs = cls(
-            Job(*state["job"]), state["starters"], compensation, site=state["site"], limits_pace=state["limits_pace"]
-        )
+        epochs = cls(Job(*state["job"]), state["starters"], compensation, site=state["site"], trusted=state["trusted"])
         epochs._done, epochs.passes, epochs._learners = state["progress"]
         epochs._remaining, epochs._end, epochs._stretch = state["rest"]
         epochs._unleased = joined(state["unleased"])

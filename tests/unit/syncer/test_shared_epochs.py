@@ -16,9 +16,9 @@ from rounds_driver import SIZES, RoundsDriver, Worker, driven
 JOB = Job(rows=100_000, epochs=1.0, total=100_000, steps=10_000)
 
 
-def started() -> tuple[RoundsDriver, Worker]:
+def started(starters: int = 1) -> tuple[RoundsDriver, Worker]:
     driver = driven(0)
-    driver.rounds.share_epochs(JOB.steps, 1, JOB, limits_pace=True)
+    driver.rounds.share_epochs(JOB.steps, starters, JOB, trusted=1)
     return driver, driver.join("honest", 1)
 
 
@@ -27,10 +27,10 @@ def report(driver: RoundsDriver, worker: Worker, *trained: Range, steps: int = 1
     driver.rounds.heartbeat(replace(worker.heartbeat(), trained=trained), driver.now)
 
 
-@pytest.mark.parametrize("names", [1, 20])
+@pytest.mark.parametrize(("names", "starters"), [(1, 1), (20, 1), (1, 16)])
 @pytest.mark.parametrize("epochs_per_step", [5e-324, 1e-4, 1e15])
-def test_all_names_together_shorten_a_run_32_times_at_most(names: int, epochs_per_step: float) -> None:
-    driver, honest = started()
+def test_all_names_together_shorten_a_run_32_times_at_most(names: int, starters: int, epochs_per_step: float) -> None:
+    driver, honest = started(starters)
     liars = [Worker(f"liar-{number}", 2 + number, step_seconds=1e-9) for number in range(names)]
     for liar in liars:
         driver.rounds.join(*liar.who, driver.now, epochs_per_step=epochs_per_step)
