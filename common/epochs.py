@@ -24,6 +24,8 @@ FREE_SPEEDUP, STRETCH_EXPONENT = 2, 2 / 3
 with this power of the speedup. It is below 1, so that every learner that joins still shortens the run."""
 MAX_LEARNERS = 8
 """More learners get the same compensation as this many."""
+SHORT_JOB_STEPS = 24
+"""Two cycles of the shortest default sync interval."""
 
 
 def stretch_for(speedup: float, compensation: Compensation) -> float:
@@ -74,11 +76,20 @@ class Job(NamedTuple):
     def describe(self, starters: int, compensation: Compensation) -> str:
         """Describe a run of this job that starts with `starters` learners."""
         work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({self.steps} steps)"
+        steps, stretch = self.global_steps(starters, compensation), stretch_for(starters, compensation)
         if starters == 1:
-            return f"the run has {work}; learners that join will share that work"
-        text = f"{starters} learners share {work}, about {self.global_steps(starters, compensation)} steps each"
-        if (stretch := stretch_for(starters, compensation)) > 1:
-            text += f"; they make {stretch * self.epochs:.3g} passes to compensate for the fewer steps (--compensation)"
+            text = f"the run has {work}, which any learners that join will share"
+        else:
+            text = f"{starters} learners share {work}, about {steps} steps each"
+        if compensation != "off":
+            text += "; to make up for the fewer steps, the learning rate then decays later"
+            if compensation == "lr":
+                text += " and rises higher"
+            elif stretch > 1:
+                text += f", and they make up to {stretch * self.epochs:.3g} passes over the data"
+            text += " (--compensation off prevents that)"
+        if starters > 1 and steps < SHORT_JOB_STEPS:
+            text += "; a job this short has few merges and can end worse than on one machine, so train more epochs"
         return text
 
 

@@ -13,7 +13,7 @@ optimizer = torch.optim.AdamW(model.parameters())
 length = {"epochs": 3, "steps_per_epoch": math.ceil(len(examples) / 32), "dataset_size": len(examples)}
 with decoupled_diloco.join(model, optimizer, **length) as session:
     loader = DataLoader(examples, batch_size=32, sampler=session.sampler(examples))
-    while not session.finished:
+    while not (session.finished or session.preempted):
         for x, y in loader:
             for group in optimizer.param_groups:
                 group["lr"] = session.learning_rate(lambda done: 3e-3 * (1 - done))

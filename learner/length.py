@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ..common.config import MAX_DATASET_SIZE, MAX_STEPS, RunSettings, ScriptLength, variable
-from ..common.epochs import Job
+from ..common.epochs import Job, round_up
 from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.net.auth_keys import Key
@@ -45,7 +45,7 @@ def script_length(
     if steps:
         total = math.ceil(steps)
     elif epochs and steps_per_epoch:
-        total = math.ceil(epochs * steps_per_epoch)
+        total = round_up(epochs * steps_per_epoch)
     else:
         total = 0  # unknown
     if epochs and total:

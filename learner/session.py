@@ -44,7 +44,7 @@ from .arguments import resolve_target, with_leading_address
 from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
 from .checks.loaded_weights import LoadedWeights
-from .checks.shared_epochs import SharingNotice
+from .checks.shared_epochs import SharingCheck
 from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, moments_of
 from .exchange import ModelExchange
@@ -322,7 +322,7 @@ class Session:
             rank=0 if group is None else group.rank(),
             ramps=in_mid_run and not any(moments_of(each) for each in as_list(optimizer)),
         )
-        self._sharing = SharingNotice(self.name, self.settings, is_first_rank=group is None or group.rank() == 0)
+        self._sharing = SharingCheck(self.name, is_first_rank=group is None or group.rank() == 0)
         self._recorder = StepRecorder(link, self._exchange.counters, self._checks)
         self._boundaries = BoundaryHandler(
             link,
@@ -394,8 +394,7 @@ class Session:
             self.abort(error)  # a fragment may be half written, so this learner must not upload anything more
             megabytes = 4e-6 * max(fragment.length for fragment in self.plan.fragments)
             raise LimitReached(_OUT_OF_MEMORY.format(self.name, megabytes)) from error
-        if self.local_steps > 1:  # a loop may first set its learning rate after its first step
-            self._sharing.check(self._link.mailbox.rows.assignment, scales_lr=self._recorder.scales_lr)
+        self._sharing.check(self._link.mailbox.rows, self.local_steps)
         self._recorder.end_call()
 
         # 3. After the run's last step, wait for the final model.
@@ -527,7 +526,7 @@ class Session:
         )
 
     def learning_rate(self, schedule: Callable[[float], float]) -> float:
-        """Return the learning rate for the next step.
+        """Return the learning rate for the next step. Call it for every step, even if the script decays by epochs.
 
         The result is `schedule(progress.fraction) * ramp`, unless several learners share the run's epochs. Each of
         them then takes fewer steps than the script would, so the rate stays at its peak for longer (see
@@ -545,6 +544,7 @@ class Session:
         """
         progress, compensation = self.progress, self.settings.compensation
         self._recorder.scales_lr = self.shares_epochs and compensation != "off"
+        self._sharing.rate_set_at = self.local_steps
         peak = find_peak(schedule) if progress.learners > 1 else 0.0
         return schedule(schedule_fraction(progress, peak)) * lr_scale(progress, compensation) * self.ramp
 

@@ -1,55 +1,60 @@
-"""Tells the user how a script is adapted once it shares its epochs with other learners, or what it is missing."""
+"""Warns about a script that shares its epochs with other learners, but lacks what that requires."""
 
 from __future__ import annotations
 
-from ...common.config import RunSettings
 from ...common.log import get_logger
-from ..state.row_queue import Assignment
+from ..state.row_queue import RowQueue
 
 log = get_logger("learner")
 
-_SCALED = (
-    "the learners share the epochs, so each takes fewer steps; to make up for that, the learning rate stays at its "
-    "peak for longer, and {} (--compensation off turns both off)"
-)
+STALE_STEPS = 4
+"""A rate that was set more steps ago does not follow the run, as with a scheduler that steps once per epoch."""
 _NOT_SCALED = (
-    "the learners share the epochs, so each takes fewer steps, and the model can be worse than one machine's; {}. To "
-    "keep the script's step count, start the run with --steps {}"
+    "the learning rate does not follow the run. Each learner takes only part of the script's steps, so a schedule that "
+    "counts its own steps or epochs is cut off before it has decayed, and the model can be worse than one machine's. "
+    "Call session.learning_rate() for every step, or keep the script's step count with --steps {}"
 )
-_USE_SCHEDULE = "a decaying schedule would make up for some of that (in your own loop, use session.learning_rate())"
 _NOT_SHARED = (
     "this learner chooses its rows independently of the others, so an epoch repeats some rows and misses others (a "
     "quarter with two learners); to visit every row, use session.sampler() or, with a Trainer, a dataset of known "
     "length with the default shuffling"
 )
+_MISCOUNTED = (
+    "steps_per_epoch implies {:.4g} rows per step, but the loader draws a very different number, so the run's length "
+    "and its passes are wrong; pass join() the number of optimizer steps in an epoch, which is len(loader) divided by "
+    "the gradient accumulation steps"
+)
 
 
-class SharingNotice:
-    """Logs once, at the first step at which other learners take part.
+class SharingCheck:
+    """Logs each warning once.
 
     Attributes:
         uses_sampler: Whether the script has a sampler that draws the leased rows.
+        rate_set_at: The learner's step count when the script last called Session.learning_rate().
     """
 
-    def __init__(self, learner: str, settings: RunSettings, *, is_first_rank: bool) -> None:
+    def __init__(self, learner: str, *, is_first_rank: bool) -> None:
         self.uses_sampler = False
-        self._learner, self._settings, self._is_due = learner, settings, is_first_rank
+        self.rate_set_at = 0
+        self._learner = learner
+        self._checks_count = self._checks_script = is_first_rank
 
-    def check(self, assignment: Assignment | None, *, scales_lr: bool) -> None:
-        if assignment is None or not self._is_due:
+    def check(self, rows: RowQueue, steps: int) -> None:
+        """Call this after each step. `steps` is the number that this learner has taken."""
+        assignment = rows.assignment
+        if assignment is None:
             return
-        if assignment.speedup <= 1:
-            return  # this learner is still alone
-        self._is_due = False
-        compensation = self._settings.compensation
-        if scales_lr:
-            detail = "is raised gradually" if compensation == "lr" else "more than two learners make extra passes"
-            log.info("lr_scaled", learner=self._learner, message=_SCALED.format(detail))
-        else:
-            detail = "--compensation is off" if compensation == "off" else _USE_SCHEDULE
-            log.warning(
-                "lr_not_scaled", learner=self._learner, message=_NOT_SCALED.format(detail, assignment.job.steps)
-            )
+        if self._checks_count and rows.is_miscounted:
+            self._checks_count = False
+            message = _MISCOUNTED.format(assignment.job.batch(rows.epochs_per_step))
+            log.warning("rows_miscounted", learner=self._learner, message=message)
+        is_alone = assignment.speedup <= 1
+        if not self._checks_script or is_alone or steps <= STALE_STEPS:
+            return
+        self._checks_script = False
+        if steps - self.rate_set_at > STALE_STEPS:
+            log.warning("lr_not_scaled", learner=self._learner, message=_NOT_SCALED.format(assignment.job.steps))
         if not self.uses_sampler:
             # A script that declares no dataset may have no rows to miss: it may draw random windows of a text.
             report = log.warning if assignment.job.rows else log.info

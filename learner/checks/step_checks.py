@@ -185,6 +185,6 @@ _COPY = (
     "learner back to its own weights; use an optimizer without such a copy, such as AdamW"
 )
 _LOCAL_RATE = (
-    "the learning rate is decaying, but session.progress was never read: a schedule that counts this learner's own "
-    "steps will not match the learners that joined earlier; compute the rate from session.progress.fraction"
+    "the learning rate is decaying, but does not follow the run's progress: a schedule that counts this learner's own "
+    "steps will not match the learners that joined earlier; get the rate from session.learning_rate()"
 )

@@ -30,6 +30,8 @@ from .timing import Progress
 
 SMOOTHING_STEPS = 20
 """Time constant, in this learner's steps, with which its learning rate adapts to a new number of learners."""
+MAX_PREFETCH_STEPS = 256
+"""No loader reads this far ahead. A longer queue means that the steps take more rows than the script has declared."""
 Drawn = deque[int | None]
 """Positions that wait for their step. None stands for a row that was drawn while the lease was empty."""
 
@@ -65,16 +67,20 @@ class RowQueue:
         epochs_per_step: The share of an epoch in each of this learner's steps; 0 if its script has not declared it.
         assignment: As of the last step boundary. None if the run does not share epochs.
         trained: The most recent ranges that this learner has trained on, for its heartbeats.
+        is_miscounted: Whether the loader has drawn far more or fewer rows than `epochs_per_step` implies.
     """
 
     def __init__(self) -> None:
         self.epochs_per_step = 0.0
         self.assignment: Assignment | None = None
         self.trained: tuple[Range, ...] = ()
+        self.is_miscounted = False
         self._lock = threading.RLock()
         self._drawn: Drawn = deque()
         self._undrawn: list[Range] = []
         self._steps = 0
+        self._largest_step = self._skipped = 0
+        """The most drawn rows that a step has completed, and the rows that this iteration has completed undrawn."""
         self._estimate = 0.0
         """The highest global step that has been estimated."""
         self._learners = 1.0
@@ -90,6 +96,7 @@ class RowQueue:
     def new_iteration(self, *, follows_epoch: bool) -> Drawn:
         """Return the queue for a new iterator over the data. `follows_epoch`: the previous one was read to its end."""
         with self._lock:
+            self._skipped = 0
             # A loop that fetches one batch ahead begins the next epoch before it trains on the last batch.
             return self._drawn if follows_epoch and len(self._drawn) <= 2 * self._batch else deque()
 
@@ -120,8 +127,22 @@ class RowQueue:
             self._learners += (self.assignment.state.learners - self._learners) / SMOOTHING_STEPS
             count = round_up(self._steps * self._batch) - round_up((self._steps - 1) * self._batch)
             drawn = [self._drawn.popleft() for _ in range(min(count, len(self._drawn)))]
-            undrawn, self._undrawn = split(self._undrawn, count - len(drawn))
+            missing = self._skip(count - len(drawn), len(drawn)) if drawn else count
+            self.is_miscounted |= len(self._drawn) > MAX_PREFETCH_STEPS * self._batch
+            undrawn, self._undrawn = split(self._undrawn, missing)
             self.trained = tuple(joined([*self.trained, *_ranges_of(drawn), *undrawn])[-REPORTED_RANGES:])
+
+    def _skip(self, missing: int, drawn: int) -> int:
+        """Return how many rows count as trained without being drawn, if a step lacks `missing` of its declared rows.
+
+        `drop_last` or rounding makes an epoch fall short by less than two steps' rows, and the run must not take more
+        steps for that. A larger shortfall means that `steps_per_epoch` is too low, and would skip the user's data.
+        """
+        self._largest_step = max(self._largest_step, drawn)
+        allowed = min(missing, 2 * self._largest_step - self._skipped)
+        self._skipped += allowed
+        self.is_miscounted |= allowed < missing
+        return allowed
 
     @property
     def is_exhausted(self) -> bool:

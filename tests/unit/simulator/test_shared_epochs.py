@@ -60,6 +60,8 @@ class Script:
         batch: int = 4,
         prefetch: int = 1,
         evaluates: bool = False,
+        declared_steps: int = 0,
+        drop_last: bool = False,
         at: float = 0.0,
         at_step_50: Callable[[Learner], object] = lambda _: False,
     ) -> Learner:
@@ -67,7 +69,7 @@ class Script:
 
         def train(me: Learner) -> None:
             session, jitter = me.session, Random(name)
-            batches = BatchSampler(session.sampler(range(self.rows)), batch, drop_last=False)
+            batches = BatchSampler(session.sampler(range(self.rows)), batch, drop_last)
             next(iter(batches))  # scripts often look at a batch first
             for rows in (rows for _ in count() for rows in prefetched(batches, prefetch)):
                 rate = session.learning_rate(warm_up_and_decay)
@@ -79,7 +81,7 @@ class Script:
                 if not session.step(len(rows)) or (session.local_steps == 50 and at_step_50(me)):
                     return
 
-        steps = math.ceil(self.rows / batch)
+        steps = declared_steps or math.ceil(self.rows / batch)
         length = script_length(None, self.epochs, steps, shared_data=True, dataset_size=self.rows)
         return self.run.add(name, length, train, at)
 
@@ -177,11 +179,13 @@ def test_rows_below_the_quorum_are_trained_again() -> None:
     assert late.session.local_steps == pytest.approx(250, abs=10)
 
 
-@pytest.mark.parametrize(("rows", "epochs", "seconds"), [(10, 7, 0.1), (401, 2.5, 1e-3), (1, 1, 0.1), (801, 0.3, 0.1)])
+@pytest.mark.parametrize(
+    ("rows", "epochs", "seconds"), [(10, 7, 0.1), (401, 2.5, 1e-3), (1, 1, 0.1), (801, 0.3, 0.1), (400, 1.1, 0.1)]
+)
 def test_a_lone_learner_keeps_its_steps_and_schedule(rows: int, epochs: float, seconds: float) -> None:
     script, steps = (
         Script(scripted_run.Run(1, storage=VirtualStorage(0.01)), rows, epochs),
-        math.ceil(epochs * math.ceil(rows / 4)),
+        math.ceil(round(epochs * math.ceil(rows / 4), 9)),
     )
     script.add("a", seconds=seconds)
     script.run.network.at(1, partial(script.run.network.kill_syncer, 30))
@@ -198,7 +202,7 @@ def test_small_and_fractional_jobs_finish(rows: int, epochs: float) -> None:
 
 
 def test_a_learner_with_other_data_takes_no_rows_away() -> None:
-    script = Script(Run(2), rows=400)
+    script = Script(Run(1), rows=400)
     script.add("a", at_step_50=leave), Script(script.run, rows=399).add("b", at=0.5)
     script.add("a", at=30)
     script.finish(max_passes=1)
@@ -219,6 +223,60 @@ def test_steps_count_as_rows_in_a_loop_without_any(tmp_path: Path) -> None:
         run.finish(first, late)
     assert (first.session.local_steps, late.session.local_steps) == pytest.approx((200, 100), abs=4)
     assert [each["level"] for each in events("lr_not_scaled")] == ["warning"] * 2
+
+
+@pytest.mark.parametrize(("every", "warnings"), [(1, 0), (100, 2)])
+def test_a_rate_that_is_set_once_per_epoch_is_reported(every: int, warnings: int, tmp_path: Path) -> None:
+    def train(me: Learner) -> None:
+        while not me.session.finished:
+            me.session.learning_rate(warm_up_and_decay)
+            me.train(data=range(every))
+
+    run = Run(2)
+    for name in "ab":
+        run.add(name, script_length(None, 3, 100, shared_data=True), train)
+    with logged(tmp_path) as events:
+        run.finish()
+    assert len(events("lr_not_scaled")) == warnings
+
+
+def test_a_loop_without_the_sampler_is_told_that_it_misses_rows(tmp_path: Path) -> None:
+    run = Run(2)
+    for name in "ab":
+        run.add(name, script_length(None, 1, 100, shared_data=True, dataset_size=400), Learner.train)
+    with logged(tmp_path) as events:
+        run.finish()
+    assert [each["level"] for each in events("rows_not_shared")] == ["warning"] * 2
+
+
+@pytest.mark.parametrize("declared", [{"a": 300, "b": 300}, {"a": 600, "b": 1}, {"a": 2400, "b": 2400}], ids=str)
+def test_a_wrong_number_of_steps_is_reported_and_skips_no_data(declared: dict[str, int], tmp_path: Path) -> None:
+    script = Script(Run(2, limit_seconds=400))
+    for name, steps in declared.items():
+        script.add(name, declared_steps=steps)
+    with logged(tmp_path) as events:
+        script.run.finish()
+    assert len(set(script.seen)) >= 0.99 * script.rows
+    assert {each["learner"] for each in events("rows_miscounted")} == {n for n in declared if declared[n] != 600}
+
+
+@pytest.mark.parametrize(("rows", "drop_last"), [(7, True), (403, True), (403, False)])
+def test_rounding_down_the_steps_of_an_epoch_is_no_mistake(rows: int, drop_last: bool, tmp_path: Path) -> None:
+    script = Script(Run(1), rows, epochs=20)
+    learner = script.add("a", seconds=0.01, prefetch=0, declared_steps=rows // 4, drop_last=drop_last)
+    with logged(tmp_path) as events:
+        script.run.finish()
+    assert learner.session.local_steps == 20 * (rows // 4)
+    assert not events("rows_miscounted")
+
+
+@pytest.mark.parametrize("sizes", [(40, 400), (400, 40)])
+def test_the_largest_of_different_datasets_sets_the_length(sizes: tuple[int, int]) -> None:
+    run = Run(2)
+    scripts = {rows: Script(run, rows) for rows in sizes}
+    run.finish(*(script.add(f"has-{rows}") for rows, script in scripts.items()))
+    assert run.rounds.settings.steps == 100
+    assert len(set(scripts[400].seen)) >= 0.97 * 400
 
 
 def test_the_sampler_needs_the_size_of_the_dataset() -> None:
