@@ -262,8 +262,8 @@ class RunSettings(Settings):
     seed: int = setting(0, at_least=0, at_most=2**53 - 1)
     """Random seed for the initial model, each learner's batches and the validation windows."""
     steps: int = setting(432, at_least=1, at_most=MAX_STEPS)
-    """Length of the run in global steps (T). A global step takes as long as a typical learner's inner step. If omitted,
-    a run of your own scripts uses the length that its first learner declares."""
+    """Length of the run in global steps (T), each of which is one inner step of a typical learner. If omitted, --model
+    trains for one epoch, and a run of your own scripts uses the length that its first learner declares."""
     epochs: float = setting(0.0, at_least=0, at_most=MAX_EPOCHS)
     """Length of the run in passes over --data, such as 3 or 0.5, instead of --steps. The built-in learners share that
     work."""

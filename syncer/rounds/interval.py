@@ -116,7 +116,7 @@ def choose_sync_every(
     """
     weights, adopt = [learner.weight for learner in learners], settings.adopt
     needs = [max(each.min_sync_every, each.delay(fragments)) for each in learners]
-    is_alone = len(learners) == 1  # it has nothing to learn from frequent merges, which only overwrite its steps
+    is_alone = len(learners) == 1  # it has nothing to learn from frequent merges
     wanted = USUAL_SYNC_EVERY if is_alone else settings.min_sync_every
     shortest = math.ceil(min(MAX_SYNC_EVERY, max(wanted, syncer_steps)))
     # Rounds wait for these learners, so they could not keep to a shorter interval.
