@@ -135,11 +135,11 @@ class RowQueue:
     def _skip(self, missing: int, drawn: int) -> int:
         """Return how many rows count as trained without being drawn, if a step lacks `missing` of its declared rows.
 
-        `drop_last` or rounding makes an epoch fall short by less than two steps' rows, and the run must not take more
-        steps for that. A larger shortfall means that `steps_per_epoch` is too low, and would skip the user's data.
+        `drop_last` or rounding makes an epoch fall short by about one step, and the run must not take more steps for
+        that. A larger shortfall means that `steps_per_epoch` is too low, and would skip the user's data.
         """
         self._largest_step = max(self._largest_step, drawn)
-        allowed = min(missing, 2 * self._largest_step - self._skipped)
+        allowed = min(missing, self._largest_step + 1 - self._skipped)
         self._skipped += allowed
         self.is_miscounted |= allowed < missing
         return allowed

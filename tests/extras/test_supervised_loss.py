@@ -49,7 +49,7 @@ class Constant(torch.nn.Module):
         self.weights = torch.nn.ParameterList(torch.zeros(4) for _ in range(3))
 
     def forward(self, labels: torch.Tensor) -> dict[str, torch.Tensor]:
-        return {"loss": 0 * sum(self.weights).sum() + (math.nan if labels.min() < 0 else 3)}
+        return {"loss": 0 * torch.stack(list(self.weights)).sum() + (math.nan if labels.min() < 0 else 3)}
 
 
 @pytest.mark.parametrize("masked_rows", [0, 1])
