@@ -140,21 +140,29 @@ def read_results(file: Path) -> dict[Trial, Result]:
 
 
 def table(results: Iterable[tuple[Trial, Result]]) -> str:
-    """Return a Markdown table of mean losses. Each is compared with the script alone on the same seeds."""
+    """Return a Markdown table of the defaults' mean losses, and of how they differ from the two controls."""
     losses: defaultdict[tuple[str, int, str], dict[int, float]] = defaultdict(dict)
     for trial, result in results:
         losses[trial.job, trial.learners, trial.method][trial.seed] = result.loss
-    lines = ["| Job | Learners | Seeds | Alone | Default | Unscaled |", "|---|---|---|---|---|---|"]
-    for job, learners in sorted({(job, learners) for job, learners, method in losses if method != "alone"}):
-        columns = [losses[job, 1, "alone"], losses[job, learners, "default"], losses[job, learners, "unscaled"]]
-        if seeds := set.intersection(*(set(column) for column in columns if column)):
-            alone, *others = (fmean(column[seed] for seed in seeds) if column else None for column in columns)
-            cells = " | ".join(_cell(loss, alone) for loss in others)
-            lines.append(f"| {job} | {learners} | {len(seeds)} | {_cell(alone)} | {cells} |")
+    lines = [
+        "| Job | Learners | Seeds | Loss | Relative to alone | Relative to unscaled |",
+        "|---|---|---|---|---|---|",
+    ]
+    for job, learners in sorted((job, learners) for job, learners, method in losses if method == "default"):
+        default, controls = (
+            losses[job, learners, "default"],
+            (losses[job, 1, "alone"], losses[job, learners, "unscaled"]),
+        )
+        differences = " | ".join(_difference(default, control) for control in controls)
+        lines.append(f"| {job} | {learners} | {len(default)} | {fmean(default.values()):.3f} | {differences} |")
     return "\n".join(lines)
 
 
-def _cell(loss: float | None, alone: float | None = None) -> str:
-    if loss is None:
+def _difference(losses: Mapping[int, float], control: Mapping[int, float]) -> str:
+    """Compare the mean losses on the seeds that both have, and say so if the control lacks some."""
+    seeds = losses.keys() & control.keys()
+    if not seeds:
         return "not run"
-    return f"{loss:.3f}" if alone is None else f"{loss:.3f} ({loss / alone - 1:+.1%})"
+    ratio = fmean(losses[seed] for seed in seeds) / fmean(control[seed] for seed in seeds)
+    note = "" if len(seeds) == len(losses) else f" ({len(seeds)} of the seeds)"
+    return f"{ratio - 1:+.1%}{note}"

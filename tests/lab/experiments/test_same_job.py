@@ -8,7 +8,7 @@ import pytest
 import torch
 from diloco_lab.cli.commands import run_command
 from diloco_lab.experiments.jobs import JOBS, Problem, TrainingJob
-from diloco_lab.experiments.same_job import read_results, table
+from diloco_lab.experiments.same_job import Result, Trial, read_results, table
 from torch import nn
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -28,6 +28,12 @@ def test_the_defaults_close_most_of_the_gap_to_one_machine(tmp_path: Path, monke
     alone, default, unscaled = read_results(tmp_path / "same-job.jsonl").values()
     assert default.steps == pytest.approx(100, abs=2)
     assert abs(default.loss - alone.loss) < (unscaled.loss - alone.loss) / 2
+
+
+def test_the_table_compares_losses_only_on_the_same_seeds() -> None:
+    losses = {Trial("job", "default", 2, 1): 1.0, Trial("job", "default", 2, 2): 3.0, Trial("job", "alone", 1, 2): 4.0}
+    *_, row = table((trial, Result(loss, steps=1)) for trial, loss in losses.items()).splitlines()
+    assert row == "| job | 2 | 2 | 2.000 | -25.0% (1 of the seeds) | not run |"
 
 
 def test_the_results_page_has_the_table_of_the_published_rows() -> None:
