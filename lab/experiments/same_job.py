@@ -149,10 +149,8 @@ def table(results: Iterable[tuple[Trial, Result]]) -> str:
         "|---|---|---|---|---|---|",
     ]
     for job, learners in sorted((job, learners) for job, learners, method in losses if method == "default"):
-        default, controls = (
-            losses[job, learners, "default"],
-            (losses[job, 1, "alone"], losses[job, learners, "unscaled"]),
-        )
+        default = losses[job, learners, "default"]
+        controls = losses[job, 1, "alone"], losses[job, learners, "unscaled"]
         differences = " | ".join(_difference(default, control) for control in controls)
         lines.append(f"| {job} | {learners} | {len(default)} | {fmean(default.values()):.3f} | {differences} |")
     return "\n".join(lines)

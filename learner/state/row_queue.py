@@ -139,7 +139,7 @@ class RowQueue:
         that. A larger shortfall means that `steps_per_epoch` is too low, and would skip the user's data.
         """
         self._largest_step = max(self._largest_step, drawn)
-        allowed = min(missing, self._largest_step + 1 - self._skipped)
+        allowed = min(missing, self._largest_step + 1 - self._skipped)  # a fractional batch rounds up by one row
         self._skipped += allowed
         self.is_miscounted |= allowed < missing
         return allowed
