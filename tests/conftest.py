@@ -10,6 +10,7 @@ import subprocess
 import zlib
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,6 +23,21 @@ if "SIMULATED_GPU" not in os.environ and "TEST_ON_GPU" not in os.environ:  # see
     os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the default device would depend on the machine
 
 PARTS = 3
+
+
+class RootIsNotAPackage:
+    """Keeps pytest from importing the checkout's __init__.py, which fails if the folder's name is not an identifier.
+
+    This is a plugin because the hooks of a conftest.py do not apply to the folders above it.
+    """
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_collect_directory(self, path: Path, parent: pytest.Collector) -> pytest.Dir | None:
+        return pytest.Dir.from_parent(parent, path=path) if path == parent.config.rootpath else None
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(RootIsNotAPackage())
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

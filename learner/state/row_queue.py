@@ -32,6 +32,8 @@ SMOOTHING_STEPS = 20
 """Time constant, in this learner's steps, with which its learning rate adapts to a new number of learners."""
 MAX_PREFETCH_STEPS = 256
 """No loader reads this far ahead. A longer queue means that the steps take more rows than the script has declared."""
+MAX_LEFT_OVER = 0.25
+"""The same holds if a finished epoch leaves this many drawn rows in the queue for each one that it has completed."""
 Drawn = deque[int | None]
 """Positions that wait for their step. None stands for a row that was drawn while the lease was empty."""
 
@@ -81,6 +83,8 @@ class RowQueue:
         self._steps = 0
         self._largest_step = self._skipped = 0
         """The most drawn rows that a step has completed, and the rows that this iteration has completed undrawn."""
+        self._completed = 0
+        """The drawn rows that this iteration has completed."""
         self._estimate = 0.0
         """The highest global step that has been estimated."""
         self._learners = 1.0
@@ -96,9 +100,15 @@ class RowQueue:
     def new_iteration(self, *, follows_epoch: bool) -> Drawn:
         """Return the queue for a new iterator over the data. `follows_epoch`: the previous one was read to its end."""
         with self._lock:
-            self._skipped = 0
+            completed, self._completed, self._skipped = self._completed, 0, 0
+            if not follows_epoch:
+                return deque()
             # A loop that fetches one batch ahead begins the next epoch before it trains on the last batch.
-            return self._drawn if follows_epoch and len(self._drawn) <= 2 * self._batch else deque()
+            if len(self._drawn) <= 2 * self._batch:
+                return self._drawn
+            has_trained = completed > 0  # otherwise the script has only evaluated on these rows
+            self.is_miscounted |= has_trained and len(self._drawn) > MAX_LEFT_OVER * completed
+            return deque()
 
     def draw(self, drawn: Drawn) -> int | None:
         """Add the next leased position to an iterator's queue, and return it. None: the caller must choose a row.
@@ -127,6 +137,7 @@ class RowQueue:
             self._learners += (self.assignment.state.learners - self._learners) / SMOOTHING_STEPS
             count = round_up(self._steps * self._batch) - round_up((self._steps - 1) * self._batch)
             drawn = [self._drawn.popleft() for _ in range(min(count, len(self._drawn)))]
+            self._completed += len(drawn)
             missing = self._skip(count - len(drawn), len(drawn)) if drawn else count
             self.is_miscounted |= len(self._drawn) > MAX_PREFETCH_STEPS * self._batch
             undrawn, self._undrawn = split(self._undrawn, missing)

@@ -11,6 +11,7 @@ import torch
 from decoupled_diloco.learner.session import Session, join
 from decoupled_diloco.syncer.protocol import end_of_run, weighting
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
+from decoupled_diloco.syncer.storage.model_file import save_model
 from logged import logged
 from safetensors.torch import load_file
 from syncer_run import syncer_run
@@ -26,35 +27,43 @@ def network() -> nn.Sequential:
     return nn.Sequential(nn.BatchNorm1d(4, momentum=0.5), nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
 
 
-def train(address: str, name: str, into: dict[str, Any]) -> None:
+def train(address: str, name: str, into: dict[str, Any], stop: Event) -> None:
     model, random = network(), torch.Generator().manual_seed(len(into))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
     with join(address, model, optimizer, name=name, shared_data=False) as session:  # equal weights at any speed
         into[name] = session, model
-        while not session.finished:
+        while not (session.finished or stop.is_set()):
             x = torch.randn(256, 4, generator=random) + CENTRE[name]
             optimizer.zero_grad()
             torch.autograd.backward((model(x) - x.sum(1, keepdim=True)).square().mean())
             optimizer.step()
             Event().wait(0.01)  # as if for a GPU; otherwise one thread may keep the other from running
             session.step(tokens=len(x))
+        session.stop_run()
 
 
 def test_after_a_restart_of_the_syncer_all_learners_and_the_file_have_the_mean_of_their_statistics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
+    monkeypatch.setenv("DILOCO_MAY_STOP", "1")
     into: dict[str, tuple[Session, nn.Sequential]] = {}
+    stop = Event()
     # If a delta of this tiny model were clipped, that learner's statistics would be left out.
     monkeypatch.setattr(weighting, "CLIP_RATIO", 1e9)
     settings: dict[str, Any] = {"grace_seconds": 10, "outer_momentum": 0.5}
-    with syncer_run(tmp_path, steps=60, sync_every=6, quorum=2, **settings) as run:
-        threads = [Thread(target=train, args=(run.address, name, into), daemon=True) for name in CENTRE]
+    with syncer_run(tmp_path, steps=100_000, sync_every=6, quorum=2, **settings) as run:
+        threads = [Thread(target=train, args=(run.address, name, into, stop), daemon=True) for name in CENTRE]
         for thread in threads:
             thread.start()
         wait_for(lambda: run.failure or (run.core.coordinator and min(run.store.model.versions) > 1), "all were merged")
         run.stop()
+        before = max(run.versions)
         run.start()
+        wait_for(lambda: run.failure or (run.core.coordinator and min(run.versions) > before + 1), "merges go on")
+        # Not the final model: one learner may have no work left for the last round, which then has only the other's.
+        save_model(run.store.model, tmp_path / "merged.safetensors")
+        stop.set()
         wait_for(lambda: run.failure or not any(thread.is_alive() for thread in threads), "both have ended", 120)
         wait_for(lambda: run.has_exited, "the syncer goes")
     (_, first), (_, second) = into.values()
@@ -63,8 +72,9 @@ def test_after_a_restart_of_the_syncer_all_learners_and_the_file_have_the_mean_o
         assert torch.equal(first.state_dict()[name], second.state_dict()[name])
         assert torch.equal(first.state_dict()[name], stored[name])
     # Halfway between the learners' own, which approach -2 and 2 with each step since their last adoption.
-    assert stored["0.running_mean"].abs().max() < 1.5
-    torch.testing.assert_close(stored["0.running_var"], torch.ones(4), atol=0.3, rtol=0)
+    merged = load_file(tmp_path / "merged.safetensors")
+    assert merged["0.running_mean"].abs().max() < 1.5
+    torch.testing.assert_close(merged["0.running_var"], torch.ones(4), atol=0.3, rtol=0)
 
 
 class ResidualNet(nn.Module):

@@ -260,6 +260,17 @@ def test_a_wrong_number_of_steps_is_reported_and_skips_no_data(declared: dict[st
     assert {each["learner"] for each in events("rows_miscounted")} == {n for n in declared if declared[n] != 600}
 
 
+@pytest.mark.parametrize(("declared_steps", "warnings"), [(40, 0), (80, 1)])
+def test_too_many_steps_are_reported_even_if_epochs_are_short(
+    declared_steps: int, warnings: int, tmp_path: Path
+) -> None:
+    script = Script(Run(1), rows=160, epochs=3)
+    script.add("a", declared_steps=declared_steps, evaluates=True)
+    with logged(tmp_path) as events:
+        script.run.finish()
+    assert len(events("rows_miscounted")) == warnings
+
+
 @pytest.mark.parametrize(("rows", "drop_last"), [(7, True), (403, True), (403, False)])
 def test_rounding_down_the_steps_of_an_epoch_is_no_mistake(rows: int, drop_last: bool, tmp_path: Path) -> None:
     script = Script(Run(1), rows, epochs=20)

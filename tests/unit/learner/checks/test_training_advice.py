@@ -135,7 +135,7 @@ def test_a_late_joiner_whose_schedule_is_its_own_is_warned_once(
     lone.session.abort()
     heard = capsys.readouterr().err
     assert heard.count("rate_is_local") == said
-    assert ("session.progress.fraction" in heard) == bool(said)
+    assert ("session.learning_rate()" in heard) == bool(said)
 
 
 @pytest.mark.parametrize(("kind", "reports"), [(torch.optim.ASGD, 1), (torch.optim.AdamW, 0)])
