@@ -19,9 +19,11 @@ from torch.utils.data import DistributedSampler
 from ..common.config import COPY_VARIABLE, variable
 from ..common.errors import SettingError
 from ..common.log import get_logger
-from ..learner.arguments import address_text
+from ..common.process import outcome
+from ..learner.arguments import address_text, launcher_options
 from ..learner.checks.training_checks import sample_of
-from ..learner.model.optimizer_groups import Optimizers
+from ..learner.model.optimizer_groups import Optimizers, as_list
+from ..learner.model.tensors import WithParameters
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
 from .batches import main_input, plain_batch_sampler, reseed_process
@@ -30,12 +32,37 @@ from .learning_rate import follow_run
 log = get_logger("learner")
 
 _finished_brokers: set[str] = set()
-"""Brokers of `diloco up` whose run this process has finished. Any other broker may go on to serve a new run."""
+"""Brokers of a launcher whose run this process has finished. Any other broker may go on to serve a new run."""
 
 
 def copy_number() -> int:
     """Return this learner's number under `diloco up`, or 0."""
     return int(os.environ.get(COPY_VARIABLE) or 0)
+
+
+def wrap(cleanup: ExitStack, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
+    """Until `cleanup` closes, call `wrapper(original, ...)` in place of one object's method."""
+    original = getattr(owner, method)
+    if method in vars(owner):
+        cleanup.callback(setattr, owner, method, original)
+    else:
+        cleanup.callback(delattr, owner, method)
+    setattr(owner, method, partial(wrapper, original))
+
+
+def with_outside_parameters(model: nn.Module, optimizer: Optimizers, trainer: Any) -> nn.Module:
+    """Return `model` together with the parameters that the optimizer trains outside it, such as a loss's weights."""
+    inside = set(model.parameters())
+    held = (tensor for each in as_list(optimizer) for group in each.param_groups for tensor in group["params"])
+    outside = [each for each in held if isinstance(each, nn.Parameter) and each.requires_grad and each not in inside]
+    if not outside:
+        return model
+    names: dict[Tensor, str] = {}
+    for attribute, value in vars(trainer).items():
+        if isinstance(value, nn.Module):
+            names |= {parameter: name for name, parameter in value.named_parameters(attribute)}
+    named = {f"trainer.{names.get(each, f'parameter_{index}')}": each for index, each in enumerate(outside)}
+    return WithParameters(model, named)
 
 
 class Training:
@@ -48,8 +75,9 @@ class Training:
         options: Keyword arguments for join(), including the script's length in `steps`, and the callback's `stop_run`.
     """
 
+    @outcome.records_errors
     def __init__(self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any]) -> None:
-        self._model, options = model, dict(options)
+        self._model, options = model, options | launcher_options()
         self._stops_run: bool = options.pop("stop_run")
         self._broker = address_text(options["address"] or os.environ.get(variable("broker"), ""))
         self._copy = copy_number()
@@ -76,12 +104,7 @@ class Training:
 
     def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
         """Until close(), call `wrapper(original, ...)` in place of one object's method."""
-        original = getattr(owner, method)
-        if method in vars(owner):
-            self.cleanup.callback(setattr, owner, method, original)
-        else:
-            self.cleanup.callback(delattr, owner, method)
-        setattr(owner, method, partial(wrapper, original))
+        wrap(self.cleanup, owner, method, wrapper)
 
     def follow(self, scheduler: Any, period: float = 1) -> None:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
@@ -149,7 +172,8 @@ class Training:
 
     def close(self, error: BaseException | None = None) -> None:
         self._left = True
-        if self.session.finished and self._copy and self._broker == os.environ.get(variable("broker")):
+        is_launched = bool(self._copy) or outcome.VARIABLE in os.environ
+        if self.session.finished and is_launched and self._broker == os.environ.get(variable("broker")):
             _finished_brokers.add(self._broker)
         self.cleanup.close()
         self.session.__exit__(type(error), error, None)

@@ -36,10 +36,11 @@ UNFINISHED = Outcome(
     "the command exited before the run finished; train until session.step() returns False, or call session.finish() "
     "after the last batch",
 )
-NEVER_JOINED = Outcome(
-    2,
-    "the command exited without joining; it must call decoupled_diloco.join(model, optimizer) or use DilocoCallback()",
+HOW_TO_JOIN = (
+    "a training loop must call decoupled_diloco.join(model, optimizer), with no address. A Hugging Face or Lightning "
+    "Trainer needs decoupled_diloco.attach(trainer) if the command replaces PYTHONPATH or the Trainer has its own loop"
 )
+NEVER_JOINED = Outcome(2, f"the command exited without joining; {HOW_TO_JOIN}")
 
 
 def record(outcome: Outcome) -> None:

@@ -15,6 +15,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import transformers
+from decoupled_diloco import attach
 from decoupled_diloco.adapters import huggingface, lightning
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
@@ -107,6 +108,7 @@ class Script:
         )
         for callback in callbacks:
             self.trainer.add_callback(callback)
+        attach(self.trainer)
         self.trainer.train(resume_from_checkpoint=resume)
 
     def _with_lightning(self, optimizer: Any, callbacks: list[Any], resume: Any, more: dict[str, Any]) -> None:
