@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-import torch
 import decoupled_diloco
+import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, Trainer, TrainingArguments
 

@@ -2,10 +2,10 @@
 
 import sys
 
+import decoupled_diloco
 import numpy as np
 import torch
 from datasets import load_dataset
-import decoupled_diloco
 from lightning import LightningModule, Trainer
 from torch.utils.data import DataLoader
 from transformers import AutoModelForImageClassification

@@ -1,7 +1,7 @@
 """A Lightning Trainer that joins a run through a callback."""
 
-import torch
 import decoupled_diloco
+import torch
 from lightning import LightningModule, Trainer
 from project import batches, new_model
 from torch.nn.functional import mse_loss

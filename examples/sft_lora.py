@@ -2,9 +2,9 @@
 
 import sys
 
+import decoupled_diloco
 import torch
 from datasets import load_dataset
-import decoupled_diloco
 from peft import LoraConfig
 from trl import SFTConfig, SFTTrainer
 

@@ -2,8 +2,8 @@
 
 import sys
 
-from datasets import load_dataset
 import decoupled_diloco
+from datasets import load_dataset
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, Trainer, TrainingArguments
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"

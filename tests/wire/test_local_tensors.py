@@ -30,7 +30,7 @@ class Net(nn.Module):
 
     def __init__(self, classes: int = 3, scale: float = 2.0, labels: str = "") -> None:
         super().__init__()
-        self.register_buffer("scale", torch.tensor(scale))
+        self.register_buffer("scale", torch.tensor(float(scale)))
         self.body = nn.Sequential(nn.BatchNorm1d(4, momentum=0.5), nn.Linear(4, 8))
         self.head = nn.Linear(8, classes)
         self.config = SimpleNamespace(id2label=dict(enumerate(labels.split())))  # as in a transformers model
@@ -45,10 +45,14 @@ def _short_linger(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def train_sites(
-    folder: Path, models: dict[str, Net], centers: dict[str, float], after_join: Callable[[str], object] = str, **options: Any
+    folder: Path,
+    models: dict[str, Net],
+    centers: dict[str, float],
+    after_join: Callable[[str], object] = str,
+    **options: Any,
 ) -> None:
     """Train until every fragment has five merges of both sites, whose inputs lie around their `centers`."""
-    stop = Event()
+    stop, has_merged = Event(), Event()
 
     def train(address: str, name: str) -> None:
         model = models[name]
@@ -61,12 +65,14 @@ def train_sites(
                 optimizer.step()
                 stop.wait(0.01)
                 session.step(tokens=1024)
-            session.finish()
+            if has_merged.is_set():  # without the other site, it would wait forever
+                session.finish()
 
     with syncer_run(folder, sync_every=6, quorum=2, grace_seconds=10) as run, ThreadPoolExecutor() as pool:
         learners = [pool.submit(train, run.address, name) for name in models]
         try:
             wait_for(lambda: run.core.coordinator and min(run.versions) > 5, "the sites have merged")
+            has_merged.set()
         finally:
             stop.set()
         for learner in learners:
@@ -142,7 +148,7 @@ def test_local_heads_may_have_different_labels(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("local", "words"),
-    [(["haed.*"], "head."), ("running_*", "'*.running_*'"), (["*"], "every trainable"), ([1], "list of name patterns")],
+    [(["haed.*"], "such as head"), ("running_*", "'*.running_*'"), (["*"], "every trainable"), ([1], "list of name patterns")],
 )
 def test_useless_patterns_are_refused(local: Any, words: str) -> None:
     with raises_with(SettingError, words):
