@@ -223,6 +223,10 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         newest = get_last_checkpoint(str(own)) if own.is_dir() else None
         has_local_tensors = bool((self._options | launcher_options()).get("local"))
         if has_local_tensors and (checkpoint is True or Path(checkpoint).resolve().parent == shared.resolve()):
+            instead = f"resumes from {newest}" if newest else "has no checkpoint yet, and loads none"
+            log.warning(
+                "checkpoint_ignored", message=f"{shared} holds another site's local tensors; this one {instead}"
+            )
             return newest
         return newest if checkpoint is True and newest else checkpoint
 

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 from ..common.errors import MissingLibrary, SettingError
 from ..common.process import outcome
+from ..learner.arguments import launcher_options
 from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, reseed_loader
-from .training import Training, with_outside_parameters
+from .training import Training, copy_number, with_outside_parameters
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -28,6 +29,8 @@ LIBRARIES = [name for name in ("lightning", "pytorch_lightning") if find_spec(na
 if not LIBRARIES:
     raise MissingLibrary.of(__name__, "lightning>=2.4", extra="lightning")
 IMPORTED = [name for name in LIBRARIES if name in sys.modules]
+_COPY_KEY = "diloco_copy"
+"""The entry of a checkpoint that says which copy of `diloco up` has saved it."""
 
 
 class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBRARIES)):  # type: ignore[misc]
@@ -144,6 +147,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._validates = False
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        checkpoint[_COPY_KEY] = copy_number()
         if self.session is not None and self._training.active and not self._validates:
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
             base = {spec.name for spec in self.session.plan.layout.base}
@@ -153,6 +157,16 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 checkpoint[key] = {
                     name: each if name in base else each.to("cpu", copy=True) for name, each in checkpoint[key].items()
                 }
+
+    @outcome.records_errors
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        saved_by = checkpoint.get(_COPY_KEY)
+        is_of_other_copy = saved_by and copy_number() and saved_by != copy_number()
+        if is_of_other_copy and (self._options | launcher_options()).get("local"):
+            raise SettingError(
+                f"{trainer.ckpt_path} holds the local tensors of learner-{saved_by}; give each copy its own "
+                "checkpoints, by putting {learner} in the command's output directory"
+            )
 
     @outcome.records_errors
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

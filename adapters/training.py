@@ -16,11 +16,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DistributedSampler
 
-from ..common.config import COPY_VARIABLE, variable
+from ..common.config import COPY_VARIABLE
 from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
-from ..learner.arguments import address_text, launcher_options
+from ..learner.arguments import check_first_training, launcher_options
 from ..learner.checks.training_checks import sample_of
 from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.model.tensors import WithParameters
@@ -30,9 +30,6 @@ from .batches import main_input, plain_batch_sampler, reseed_process
 from .learning_rate import follow_run
 
 log = get_logger("learner")
-
-_finished_brokers: set[str] = set()
-"""Brokers of a launcher whose run this process has finished. Any other broker may go on to serve a new run."""
 
 
 def copy_number() -> int:
@@ -79,10 +76,8 @@ class Training:
     def __init__(self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any]) -> None:
         self._model, options = model, options | launcher_options()
         self._stops_run: bool = options.pop("stop_run")
-        self._broker = address_text(options["address"] or os.environ.get(variable("broker"), ""))
         self._copy = copy_number()
-        if self._broker in _finished_brokers:
-            raise SettingError(f"this script has already finished its run; {_ONE_CALL}")
+        check_first_training(options["address"])
         self.session = session = join(model, optimizer, **options)
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""
@@ -92,6 +87,12 @@ class Training:
         self._dataset_size: int | None = options["dataset_size"]
         self._left = False
         reseed_process(session.data_seed)
+        lacks_local_tensors = bool(options.get("local")) and any(session.versions) and not resumed_step
+        if lacks_local_tensors and session.finished:
+            session.close()
+            raise SettingError("the run has finished, but it does not have this site's local tensors; " + _RESUME_LOCAL)
+        if lacks_local_tensors:
+            self.warn("local_tensors_untrained", "this site's local tensors start over in mid-run; " + _RESUME_LOCAL)
         if session.finished:
             self.warn("nothing_to_train", f"the run has already finished, and its final model is loaded; {_ONE_CALL}")
         elif resumed_step:
@@ -172,9 +173,6 @@ class Training:
 
     def close(self, error: BaseException | None = None) -> None:
         self._left = True
-        is_launched = bool(self._copy) or outcome.VARIABLE in os.environ
-        if self.session.finished and is_launched and self._broker == os.environ.get(variable("broker")):
-            _finished_brokers.add(self._broker)
         self.cleanup.close()
         self.session.__exit__(type(error), error, None)
 
@@ -222,6 +220,7 @@ class Training:
 
 
 _ONE_CALL = "a run covers one call to train() or fit(), so start a separate run for each stage or fold"
+_RESUME_LOCAL = "if this learner has trained before, resume it from its own checkpoint"
 _RESUMED = (
     "the trainer resumed at its step {} and keeps its optimizer state, but the schedule continues from the run's step "
     "{}, and the weights are the run's; only the first learner of a new run keeps a checkpoint's weights"

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..common.config import JOIN_OPTIONS_VARIABLE, Settings
+from ..common.config import ATTACH_VARIABLE, JOIN_OPTIONS_VARIABLE, Settings
 from ..common.errors import SettingError
 
 AUTOLOAD = Path(__file__).parents[1] / "adapters" / "autoload"
@@ -36,10 +36,12 @@ class ScriptOptions(Settings):
 
     def script_environment(self) -> dict[str, str]:
         """Return the variables to add to the command's environment."""
-        environment = {JOIN_OPTIONS_VARIABLE: json.dumps(self._arguments())}
-        if self.attach:
-            environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(AUTOLOAD), os.environ.get("PYTHONPATH")]))
-        return environment
+        return {
+            # Even with --no-attach, a DilocoCallback needs the hooks to find its Trainer.
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(AUTOLOAD), os.environ.get("PYTHONPATH")])),
+            ATTACH_VARIABLE: "1" if self.attach else "",
+            JOIN_OPTIONS_VARIABLE: json.dumps(self._arguments()),
+        }
 
     def _arguments(self) -> dict[str, Any]:
         try:

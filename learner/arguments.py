@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, cast, overload
 
 from ..common.config import DEFAULT_PORT, JOIN_OPTIONS_VARIABLE, variable
 from ..common.errors import SettingError
+from ..common.process import outcome
 from ..common.redaction import KeySource, key_source
 
 P = ParamSpec("P")
@@ -66,6 +67,16 @@ def check_options(function: Callable[..., Any], names: Iterable[str]) -> None:
             similar = get_close_matches(name, known, n=1)
             advice = f"did you mean {similar[0]}?" if similar else f"it takes {', '.join(known)}"
             raise SettingError(f"join() has no option {name!r}; {advice}")
+
+
+def check_first_training(address: str | Sequence[str] | None) -> None:
+    """Raise SettingError if this launched command has already finished the run at `address`."""
+    is_launchers_run = address is None or address_text(address) == _variable("broker")
+    if is_launchers_run and outcome.command_has_finished():
+        raise SettingError(
+            "this command has already finished its run; a run covers one call to train() or fit(), so start a "
+            "separate run for each stage or fold. If an earlier Trainer should not have joined, pass --no-attach"
+        )
 
 
 def names_a_run(address: str | Sequence[str] | None) -> bool:

@@ -13,7 +13,7 @@ from ..common.errors import DilocoError
 from ..common.net.messages import SyncerHeartbeat
 from ..common.redaction import KeySource
 from ..common.tensors.fragments import Plan, Provenance
-from .arguments import address_text
+from .arguments import address_text, launcher_options
 from .checks.owner import Owner
 from .model.base import with_base
 from .model.layout import Merge, inventory
@@ -69,7 +69,7 @@ class Observer:
         send_frozen: bool = False,
         join_timeout_seconds: float = 60.0,
     ) -> None:
-        patterns = local_patterns(local)
+        patterns = local_patterns(launcher_options().get("local", local))
         self._link, joined = connect(
             with_base(model, inventory(model, merge=merge, local=patterns), send_frozen=send_frozen),
             address_text(address),

@@ -43,7 +43,7 @@ from ..common.redaction import KeySource
 from ..common.run.folder import Setup
 from ..common.tensors.device import LeadLimit
 from ..common.tensors.fragments import MergeKind, Plan
-from .arguments import names_a_run, resolve_target, with_launcher_options, with_leading_address
+from .arguments import check_first_training, names_a_run, resolve_target, with_launcher_options, with_leading_address
 from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
 from .checks.loaded_weights import LoadedWeights
@@ -227,6 +227,8 @@ def join(
     mesh = None if group is None else Mesh(group, join_timeout_seconds)
     try:
         target = resolve_target(address, run, name, key)
+        if open_sessions.has_automatic_trainer:  # it may have used up the run that the script meant for this loop
+            check_first_training(address)
         if process_group is not None and name is None and target.name is not None:
             target = target._replace(name=name_in_job(target.name, process_group))
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
@@ -605,7 +607,9 @@ class Session:
         if copy := os.environ.get(COPY_VARIABLE):
             return copy == "1"
         names = {name for public in self._exchange.public for name, *_ in public.contributors}
-        return self.name == (FIRST_LEARNER if FIRST_LEARNER in names else min(names, default=self.name))
+        if not names:  # at the end, a duplicate is better than no result
+            return self.finished
+        return self.name == (FIRST_LEARNER if FIRST_LEARNER in names else min(names))
 
     @property
     def data_seed(self) -> int:

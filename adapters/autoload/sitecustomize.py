@@ -8,34 +8,51 @@ import os
 import sys
 from contextlib import suppress
 from importlib import import_module
+from importlib.machinery import PathFinder
 from pathlib import Path
+from typing import Any
 
-TRAINER_MODULES = ("transformers.trainer", "lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
+TRAINING_METHODS = {
+    "transformers.trainer": "train",
+    "lightning.pytorch.trainer.trainer": "fit",
+    "pytorch_lightning.trainer.trainer": "fit",
+}
 
 
-class RefuseTrainers:
+class RefuseTraining:
     """An import finder for an environment without decoupled-diloco, in which each copy would train separately."""
 
     def __init__(self, error: ImportError) -> None:
-        self._error = error
-
-    def find_spec(self, name: str, *_: object) -> None:
-        if name not in TRAINER_MODULES:
-            return
-        message = (
-            f"this Trainer cannot join the run, because {sys.executable} cannot import decoupled-diloco "
-            f"({self._error}); install the launcher's version of it in that environment"
+        self._message = (
+            f"this Trainer cannot join the run, because {sys.executable} cannot import decoupled-diloco ({error}); "
+            "install the launcher's version of it in that environment"
         )
+
+    def find_spec(self, name: str, path: Any, *_: object) -> Any:
+        spec: Any = PathFinder.find_spec(name, path) if name in TRAINING_METHODS else None
+        if spec is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_replace(module: Any) -> None:
+                execute(module)
+                setattr(module.Trainer, TRAINING_METHODS[name], self._refuse)
+
+            spec.loader.exec_module = execute_and_replace
+        return spec
+
+    def _refuse(self, *_: object, **__: object) -> None:
         with suppress(KeyError, OSError):  # in the format of common/process/outcome.py
-            Path(os.environ["DECOUPLED_DILOCO_OUTCOMES"], str(os.getpid())).write_text(json.dumps([2, message, True]))
-        raise SystemExit(message)  # transformers would hide an ImportError behind one of its own
+            file = Path(os.environ["DECOUPLED_DILOCO_OUTCOMES"], str(os.getpid()))
+            file.write_text(json.dumps([2, self._message, True]))
+        raise SystemExit(self._message)
 
 
 def install_hooks() -> None:
     try:
         import_module("decoupled_diloco.adapters.auto_attach").install()
     except ImportError as error:
-        sys.meta_path.insert(0, RefuseTrainers(error))
+        if os.environ.get("DECOUPLED_DILOCO_ATTACH"):
+            sys.meta_path.insert(0, RefuseTraining(error))
 
 
 def run_hidden_sitecustomize() -> None:

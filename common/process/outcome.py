@@ -78,6 +78,12 @@ def has_finished(outcomes: Sequence[Outcome]) -> bool:
     return any(each.exit_code == FINISHED.exit_code for each in outcomes)
 
 
+def command_has_finished() -> bool:
+    """Return whether a session of this launched command, in any of its processes, has received the final model."""
+    folder = os.environ.get(VARIABLE)
+    return folder is not None and has_finished(recorded(Path(folder)))
+
+
 def session_error(outcomes: Sequence[Outcome]) -> Outcome | None:
     """Return the error that best explains a command's failure, if any of its sessions raised one."""
     errors = [each for each in outcomes if each.is_error]

@@ -141,8 +141,11 @@ def describe_labels(model: nn.Module, entries: Sequence[Entry]) -> str:
     id2label: Mapping[Any, Any] = next((each for each in maps if isinstance(each, Mapping)), {})
     names = [str(id2label[key]) for key in sorted(id2label, key=lambda key: (len(str(key)), str(key)))]
     has_default_names = all(name.startswith("LABEL_") for name in names)
-    outputs = (entry.tensor.shape[0] for entry in entries if entry.is_local and entry.tensor.ndim == 2)
-    if has_default_names or len(names) in outputs:
+    sizes = (len(names), len(names) + 1)  # a detector has one more output, for "no object"
+    heads = [
+        each for each in entries if each.kind == "trainable" and each.tensor.ndim > 1 and len(each.tensor) in sizes
+    ]
+    if has_default_names or (heads and heads[-1].is_local):
         return ""
     text = ", ".join(names)
     if len(text) <= LABELS_SHOWN and text.isprintable():

@@ -148,7 +148,12 @@ def test_local_heads_may_have_different_labels(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("local", "words"),
-    [(["haed.*"], "such as head"), ("running_*", "'*.running_*'"), (["*"], "every trainable"), ([1], "list of name patterns")],
+    [
+        (["haed.*"], "such as head"),
+        ("running_*", "'*.running_*'"),
+        (["*"], "every trainable"),
+        ([1], "list of name patterns"),
+    ],
 )
 def test_useless_patterns_are_refused(local: Any, words: str) -> None:
     with raises_with(SettingError, words):

@@ -29,7 +29,7 @@ def test_the_hook_is_light_and_runs_the_user_s_sitecustomize(tmp_path: Path, mon
     assert (result.stdout, result.stderr) == ("42 True False False\n", "")
 
 
-def test_an_environment_without_the_package_fails_only_if_it_loads_a_trainer(
+def test_an_environment_without_the_package_fails_only_if_it_trains(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PYTHONPATH", raising=False)
@@ -38,17 +38,17 @@ def test_an_environment_without_the_package_fails_only_if_it_loads_a_trainer(
     python, outcomes = tmp_path / "bare" / "bin" / "python", tmp_path / "outcomes"
     for folder in (outcomes, tmp_path / "transformers"):
         folder.mkdir()
-    helper = run(python, "import transformers")
+    (tmp_path / "transformers" / "trainer.py").write_text("class Trainer:\n    def train(self): pass")
+    imports = "from transformers.trainer import Trainer"
+    helper = run(python, imports)
     assert (helper.returncode, helper.stderr) == (0, "")
 
-    trainer = run(python, "import transformers.trainer", **{outcome.VARIABLE: str(outcomes)})
+    trainer = run(python, f"{imports}; Trainer().train()", **{outcome.VARIABLE: str(outcomes)})
     result = outcome.conclude(trainer.returncode, outcome.recorded(outcomes), None)
     assert result.exit_code == SettingError.exit_code
     assert_mentions(result.message, str(python), "install")
-
-
-def test_no_attach_leaves_the_import_path_alone() -> None:
-    assert "PYTHONPATH" not in ScriptOptions(attach=False).script_environment()
+    no_attach = ScriptOptions(attach=False).script_environment()
+    assert run(python, f"{imports}; Trainer().train()", **no_attach).returncode == 0
 
 
 @pytest.mark.parametrize("text", ["shared_data=false", "[]"])
