@@ -100,7 +100,9 @@ def test_options_reach_both_trainers_through_a_shell_and_a_second_training_fails
 
 def trainer_of(folder: Path, kind: Any = transformers.Trainer, **options: Any) -> Any:
     arguments = transformers.TrainingArguments(str(folder / "out"), max_steps=6, use_cpu=True, disable_tqdm=True)
-    return kind(Model(), arguments, train_dataset=rows(0, 64), **options)
+    model = Model()
+    model.head.weight = torch.nn.Parameter(model.head.weight.detach().clone())  # the Trainer cannot save tied weights
+    return kind(model, arguments, train_dataset=rows(0, 64), **options)
 
 
 def test_without_a_run_the_trainers_train_alone(

@@ -251,7 +251,6 @@ def test_a_stopped_trainer_can_leave_without_ending_the_run(run: SyncerRun, libr
 def test_a_second_training_under_up_is_refused(run: SyncerRun, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("outcomes").mkdir()
     monkeypatch.setenv(outcome.VARIABLE, "outcomes")
-    monkeypatch.setattr("decoupled_diloco.adapters.training._finished_brokers", set())
     monkeypatch.setenv("DILOCO_COPY", "1")
     monkeypatch.setenv("DILOCO_BROKER", run.address)
     Script("huggingface", run.address).train(max_steps=12)

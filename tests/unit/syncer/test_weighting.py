@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from decoupled_diloco.syncer.protocol.weighting import CLIP_RATIO, Weigher, Weig
 from decoupled_diloco.syncer.rounds.membership import PRIVATE_SITE, SHARED_SITE, Member
 from decoupled_diloco.syncer.rounds.types import Contribution
 from decoupled_diloco.syncer.status.outliers import OutlierMonitor
+from rounds_driver import Worker
 
 TRAINED, BUFFERS = 4, 4
 """The number of trained fragments, and the index of the averaged one."""
@@ -282,7 +284,8 @@ def test_a_small_site_whose_loss_stays_high_is_named(sizes: tuple[int, int], fin
     run = Run(2).with_sizes(*sizes)
     for cycle in range(30):
         left = 0.8**cycle
-        run.members["a"].loss, run.members["b"].loss = 2 * left, final_loss + (2 - final_loss) * left
+        for name, loss in (("a", 2 * left), ("b", final_loss + (2 - final_loss) * left)):
+            run.members[name].heartbeat = replace(Worker(name, 1).heartbeat(), loss=loss)
         run.round(1, 1)
     assert set(run.monitor.warnings) == ({"b"} if is_named else set())
     assert all("dataset_size=1" in warning for warning in run.monitor.warnings.values())
