@@ -32,9 +32,9 @@ SMOOTHING_STEPS = 20
 """Time constant, in this learner's steps, with which its learning rate adapts to a new number of learners."""
 MAX_PREFETCH_STEPS = 256
 """No loader reads this far ahead. A longer queue means that the steps take more rows than the script has declared."""
-MAX_LEFT_OVER = 0.25
-"""The same holds if two epochs in a row leave this many drawn rows in the queue for each one that they have completed.
-A single one may be due to the steps that a gradient scaler skips at first."""
+MAX_LEFT_OVER = 0.75
+"""The same holds if an epoch leaves this many drawn rows in the queue for each one that it has completed. Ignoring
+gradient accumulation leaves at least one; the steps that a gradient scaler skips leave far fewer."""
 Drawn = deque[int | None]
 """Positions that wait for their step. None stands for a row that was drawn while the lease was empty."""
 
@@ -86,8 +86,6 @@ class RowQueue:
         """The most drawn rows that a step has completed, and the rows that this iteration has completed undrawn."""
         self._completed = 0
         """The drawn rows that this iteration has completed."""
-        self._had_left_over = False
-        """Whether the last epoch that was trained on exceeded MAX_LEFT_OVER."""
         self._estimate = 0.0
         """The highest global step that has been estimated."""
         self._learners = 1.0
@@ -107,12 +105,11 @@ class RowQueue:
             if not follows_epoch:
                 return deque()
             # A loop that fetches one batch ahead begins the next epoch before it trains on the last batch.
-            is_prefetch = len(self._drawn) <= 2 * self._batch
-            if completed:  # otherwise the script has only evaluated on these rows
-                has_left_over = not is_prefetch and len(self._drawn) > MAX_LEFT_OVER * completed
-                self.is_miscounted |= has_left_over and self._had_left_over
-                self._had_left_over = has_left_over
-            return self._drawn if is_prefetch else deque()
+            if len(self._drawn) <= 2 * self._batch:
+                return self._drawn
+            has_trained = completed > 0  # otherwise the script has only evaluated on these rows
+            self.is_miscounted |= has_trained and len(self._drawn) > MAX_LEFT_OVER * completed
+            return deque()
 
     def draw(self, drawn: Drawn) -> int | None:
         """Add the next leased position to an iterator's queue, and return it. None: the caller must choose a row.
