@@ -19,7 +19,6 @@ from typing import Any
 
 import torch
 import transformers
-from decoupled_diloco import attach
 from decoupled_diloco.adapters import huggingface, lightning
 from diloco_lab.benchmarks.processes import Processes
 from lightning.pytorch import LightningModule, Trainer
@@ -110,9 +109,7 @@ def with_trainer(address: str, steps: int) -> Blocks:
         use_cpu=True,
         disable_tqdm=True,
     )
-    trainer = transformers.Trainer(model(), arguments, train_dataset=rows(), callbacks=[callback])
-    attach(trainer)
-    trainer.train()
+    transformers.Trainer(model(), arguments, train_dataset=rows(), callbacks=[callback]).train()
     return callback.blocks
 
 
