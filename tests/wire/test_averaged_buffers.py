@@ -42,7 +42,7 @@ def train(address: str, name: str, into: dict[str, Any], stop: Event) -> None:
         session.stop_run()
 
 
-def test_after_a_restart_of_the_syncer_all_learners_and_the_file_have_the_mean_of_their_statistics(
+def test_after_a_restart_of_the_syncer_merges_average_the_statistics_and_all_end_with_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
