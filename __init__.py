@@ -1,7 +1,7 @@
 """Decoupled DiLoCo: train one model on distant, heterogeneous and unreliable machines.
 
-Start with `join` for your own training loop, or with the callbacks in `adapters` for Hugging Face and Lightning. Names
-that need torch are imported on first use, so that the broker never loads it.
+Start with `join` for your own training loop, or with `attach` for a Hugging Face or Lightning Trainer. Names that need
+torch are imported on first use, so that the broker never loads it.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from .common.errors import DilocoError, Diverged, LimitReached, Orphaned, PeerLo
 from .common.version import __version__
 
 if TYPE_CHECKING:
+    from .adapters.attach import attach
     from .learner.observer import Observer
     from .learner.session import Session, join
 
@@ -27,10 +28,16 @@ __all__ = [
     "Session",
     "SettingError",
     "__version__",
+    "attach",
     "join",
 ]
 
-_MODULES = {"join": ".learner.session", "Session": ".learner.session", "Observer": ".learner.observer"}
+_MODULES = {
+    "attach": ".adapters.attach",
+    "join": ".learner.session",
+    "Session": ".learner.session",
+    "Observer": ".learner.observer",
+}
 
 
 def __getattr__(name: str) -> Any:

@@ -55,6 +55,8 @@ nav:
           - running.md
           - training-loops.md
           - adapters.md
+          - recipes.md
+          - sites.md
           - gpus.md
           - mesh.md
           - frozen-weights.md

@@ -1,20 +1,19 @@
 """Callback that turns a Hugging Face Trainer into a learner.
 
 It uses the Trainer's hooks where one exists. They cannot see a batch, an error or the Trainer itself, add an epoch, or
-enclose an evaluation. So the callback finds its Trainer on the call stack, and wraps a few methods of that instance
-until training ends. Three of them are private, which is why the supported versions of transformers are bounded.
+enclose an evaluation. So attach() hands the Trainer to the callback, which wraps a few methods of that instance. Some
+of them are private, which is why the supported versions of transformers are bounded.
 """
 
 from __future__ import annotations
 
-import inspect
 import math
 import sys
 import threading
-import traceback
-import weakref
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -22,17 +21,22 @@ from typing import Any
 from torch import Tensor, distributed
 
 from ..common.errors import DilocoError, MissingLibrary, SettingError
+from ..common.log import get_logger
+from ..common.process import outcome
+from ..learner.arguments import launcher_options
 from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, is_stream, reseed_loader, reseed_process
-from .training import Training, copy_number
+from .training import Training, copy_number, with_outside_parameters, wrap
 
 if find_spec("transformers") is None:
     raise MissingLibrary.of(__name__, "transformers[torch]>=5.6", extra="huggingface")
 
 import transformers
-from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import DefaultFlowCallback, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint, has_length
+
+log = get_logger("learner")
 
 _TIMINGS = ("_runtime", "_per_second", "_model_preparation_time")
 """Suffixes of evaluation metrics that describe the machine instead of the model."""
@@ -43,24 +47,13 @@ LOSS_STEPS = 10
 
 
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
-    """Turns a Hugging Face Trainer into a learner.
+    """The callback that attach() adds to a Hugging Face Trainer. See attach() for the arguments and errors.
 
-    The callback joins the run when training begins, and train() returns with the final global weights in the model. The
-    script keeps its `max_steps` or `num_train_epochs`, its warm-up and its scheduler (see docs/adapters.md).
+    A callback cannot see its Trainer. So one that is passed to the Trainer directly works only under `diloco up` or
+    `diloco learner`, or after attach(trainer).
 
-    Trainer.train() raises the same errors as join() and Session.step(). On SIGTERM, the learner uploads its unmerged
-    work after the current step, and train() raises SystemExit(143).
-
-    Args:
-        address: The broker's address, tcp://HOST:PORT, or a list of addresses. Defaults to DILOCO_BROKER.
-        stop_run: What to do when another callback stops the Trainer. If True, end the run for all learners, provided
-            that this learner has the permission. If False, only leave the run, which suits a job's time limit.
-        **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
-
-    Examples:
-        ```python
-        Trainer(model, args, train_dataset=..., callbacks=[DilocoCallback()]).train()
-        ```
+    Attributes:
+        is_training: Whether the Trainer is inside train().
     """
 
     session: Session
@@ -77,33 +70,62 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         """The loss that has not been reported yet, and the steps that it covers."""
         self._epoch_began_at = self._resumed_step = 0
         self._shares_rows = False
-        if copy_number() > 1:  # train() looks for the checkpoint before it calls any hook
-            vars(sys.modules[Trainer.__module__])["get_last_checkpoint"] = _last_own_checkpoint
+        self.is_training = False
 
-    def on_train_begin(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, *, train_dataloader: Any, **_: Any
-    ) -> None:
-        self._trainer = trainer = _calling_trainer()
-        handler = trainer.callback_handler
-        wrappers: dict[str, Callable[..., Any]] = {
+    @outcome.records_errors
+    def train(self, trainer: Any, train: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call `train`, the method of `trainer`, as a learner."""
+        if missing := [name for name in (*self._wrappers, "_init_training_state") if not hasattr(trainer, name)]:
+            raise SettingError(
+                f"transformers {transformers.__version__} is not supported, because its Trainer has no {missing[0]}(); "
+                "install transformers>=5.6,<6"
+            )
+        if getattr(self, "_trainer", None) is not trainer:
+            # Never undone, because scripts push their model after train() has returned.
+            trainer.push_to_hub = partial(self._push_model, trainer.push_to_hub)
+            trainer._push_from_checkpoint = partial(self._push_checkpoint, trainer._push_from_checkpoint)  # noqa: SLF001
+        self._trainer, self.is_training = trainer, True
+        if args:
+            args = (self._own_checkpoint(args[0]), *args[1:])
+        elif "resume_from_checkpoint" in kwargs:
+            kwargs["resume_from_checkpoint"] = self._own_checkpoint(kwargs["resume_from_checkpoint"])
+        try:
+            with ExitStack() as cleanup:
+                wrap(cleanup, trainer, "_init_training_state", self._leave_an_epoch)
+                return train(*args, **kwargs)
+        except BaseException as error:
+            if hasattr(self, "_training"):
+                self._training.close(error)
+            raise
+        finally:
+            self.is_training = False
+
+    @property
+    def _wrappers(self) -> dict[str, Callable[..., Any]]:
+        """The methods of the Trainer that are wrapped while the session is open."""
+        return {
             "_run_epoch": self._run_epochs,
             "get_batch_samples": self._fetch,
             "training_step": self._add_loss,
             "_maybe_log_save_evaluate": self._with_global_weights,
             "_finalize_training": self._finalize,
         }
-        if missing := [name for name in wrappers if not hasattr(trainer, name)]:
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, *, train_dataloader: Any, **_: Any
+    ) -> None:
+        if not self.is_training:
             raise SettingError(
-                f"the Trainer of transformers {transformers.__version__} has no {missing[0]}(), which DilocoCallback "
-                "needs; install transformers>=5.6,<6"
+                "DilocoCallback cannot see its Trainer; remove the callback, and call decoupled_diloco.attach(trainer) "
+                "with the same arguments before trainer.train()"
             )
+        trainer, handler = self._trainer, self._trainer.callback_handler
         if sum(isinstance(each, DilocoCallback) for each in handler.callbacks) > 1:
             raise SettingError("this Trainer has two DilocoCallbacks; remove one of them")
         if state.max_steps <= 0:
             raise SettingError("this Trainer has no steps to take; raise max_steps or num_train_epochs")
-        if hasattr(self, "session"):  # still open if the last train() failed outside its epochs
-            self.session.abort(DilocoError("train() failed"))
-            self._training.close()
+        if hasattr(self, "_training"):  # auto_find_batch_size starts over after running out of memory
+            self._training.close(DilocoError("train() failed"))
         options: dict[str, Any] = {
             "steps": state.max_steps,
             "epochs": None if args.max_steps > 0 else args.num_train_epochs,
@@ -113,11 +135,11 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if has_length(train_dataloader):
             options["steps_per_epoch"] = max(1, math.ceil(len(train_dataloader) / args.gradient_accumulation_steps))
         options["dataset_size"] = count_rows([train_dataloader])
-        training = Training(trainer.model, trainer.optimizer, state.global_step, options | self._options)
+        model = with_outside_parameters(trainer.model, trainer.optimizer, trainer)
+        training = Training(model, trainer.optimizer, state.global_step, options | self._options)
         self._training = training
         self.session, self._resumed_step = training.session, state.global_step
         self._loss_sum, self._loss_steps = None, 0
-        training.cleanup.callback(weakref.finalize(self, self.session.abort, DilocoError("train() failed")).detach)
         training.follow(trainer.lr_scheduler)
         training.report_copies(handler.callbacks)
         state.compute_steps(args, self.session.progress.steps)  # intervals that are given as fractions
@@ -134,7 +156,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             state.best_model_checkpoint = state.best_metric = state.best_global_step = None
         args.output_dir = claimed
 
-        for name, wrapper in wrappers.items():
+        for name, wrapper in self._wrappers.items():
             training.wrap(trainer, name, wrapper)
         training.wrap(handler, "on_train_end", self._end)
         training.wrap(trainer, "log", self._log)
@@ -188,6 +210,46 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             self._loss_sum = loss.detach().float() + (0 if self._loss_sum is None else self._loss_sum)
         return loss
 
+    def _own_checkpoint(self, checkpoint: Any) -> Any:
+        """Redirect `resume_from_checkpoint` to the directory of this copy, since the output directory is the first's.
+
+        A copy that has not saved yet starts from the first one's checkpoint, unless that holds its local tensors.
+        """
+        shared = Path(self._trainer.args.output_dir)
+        own = shared / f"learner-{copy_number()}"
+        has_own_directory = f"learner-{copy_number()}" in str(shared)  # through {learner} in the command
+        if not checkpoint or copy_number() <= 1 or has_own_directory:
+            return checkpoint
+        newest = get_last_checkpoint(str(own)) if own.is_dir() else None
+        has_local_tensors = bool((self._options | launcher_options()).get("local"))
+        if has_local_tensors and (checkpoint is True or Path(checkpoint).resolve().parent == shared.resolve()):
+            instead = f"resumes from {newest}" if newest else "has no checkpoint yet, and loads none"
+            log.warning(
+                "checkpoint_ignored", message=f"{shared} holds another site's local tensors; this one {instead}"
+            )
+            return newest
+        return newest if checkpoint is True and newest else checkpoint
+
+    def _leave_an_epoch(self, init_state: Callable[..., tuple[int, int]], *args: Any, **kwargs: Any) -> tuple[int, int]:
+        """Keep the Trainer from skipping its loop, if a fast learner resumes beyond the script's last epoch."""
+        epochs_trained, steps_in_epoch = init_state(*args, **kwargs)
+        return min(epochs_trained, max(0, self._trainer.state.num_train_epochs - 1)), steps_in_epoch
+
+    @property
+    def _pushes(self) -> bool:
+        return not hasattr(self, "session") or self.session.is_main_learner
+
+    def _push_checkpoint(self, push: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        if self._pushes:
+            push(*args, **kwargs)
+
+    def _push_model(self, push: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._pushes:
+            return push(*args, **kwargs)
+        log.info("push_skipped", learner=self.session.name, message="another learner pushes the model to the Hub")
+        self._trainer.save_model(_internal_call=True)  # as a push does; all ranks of a mesh take part in it
+        return None
+
     def _claim_directory(self, wanted: str) -> str:
         """Claim one directory for all ranks of this learner."""
         group = learner_group(self._options.get("process_group"))
@@ -217,12 +279,6 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         trainer.control.should_training_stop = True
 
     def _finalize(self, finalize: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Train first if the Trainer skipped its loop, because resume_from_checkpoint was past its last epoch."""
-        if self._training.active and not self.session.local_steps:
-            trainer, loop = self._trainer, sys._getframe(1).f_locals  # noqa: SLF001 - only it has the epoch's arguments
-            names = inspect.signature(Trainer._run_epoch).parameters.keys() - {"self", "epoch"}  # noqa: SLF001
-            trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
-            trainer._run_epoch(epoch=loop["epochs_trained"], **{name: loop[name] for name in names})  # noqa: SLF001
         self._training.conclude(stopped_early=False)
         if self.session.preempted:  # or the Trainer would load the best checkpoint, and might delete the newest
             self._trainer.state.best_model_checkpoint = None
@@ -247,8 +303,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._reseed_if_resumed()
         try:
             self._batches, items = get_batch_samples(*args, **kwargs)
-        except ValueError as error:  # how accelerate reports a stream that cannot be read twice
-            if "does not contain any data" not in str(error) or not self.session.local_steps:
+        except ValueError:  # accelerate rejects an empty epoch, as that of a stream that cannot be read twice
+            has_run_out = getattr(self._trainer.callback_handler.train_dataloader, "_stop_iteration", False)
+            if not (has_run_out and self.session.local_steps):
                 raise
             self._batches, items = [], None
         self._trainer.control.should_epoch_stop |= not self._batches
@@ -290,6 +347,18 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             self._training.wrap(callback, name, wrapper)
 
 
+def callback_of(trainer: Any) -> DilocoCallback | None:
+    return next((each for each in trainer.callback_handler.callbacks if isinstance(each, DilocoCallback)), None)
+
+
+def install(trainer: Any, callback: DilocoCallback) -> None:
+    """Add the callback, unless the Trainer has it, and make train() go through it."""
+    if callback_of(trainer) is None:
+        trainer.add_callback(callback)
+    if getattr(trainer.train, "func", None) != callback.train:  # attach() may be called twice
+        trainer.train = partial(callback.train, trainer, trainer.train)
+
+
 def _loss_should_fall(trainer: Any) -> bool | None:
     """Return True for library code that is known to be supervised, False for RL, and None for any other code."""
     if hasattr(trainer, "reward_funcs"):
@@ -303,20 +372,6 @@ def _loss_should_fall(trainer: Any) -> bool | None:
 
 def _is_library_class(cls: type) -> bool:
     return cls.__module__.partition(".")[0] in ("transformers", "trl", "peft")
-
-
-def _calling_trainer() -> Any:
-    """Find the Trainer whose hook is running. It passes its parts to callbacks, but not itself."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: SLF001
-        if isinstance(trainer := frame.f_locals.get("self"), Trainer):
-            return trainer
-    raise SettingError("DilocoCallback needs a transformers.Trainer; in other loops, call decoupled_diloco.join()")
-
-
-def _last_own_checkpoint(output_dir: str) -> Any:
-    """Resolve `resume_from_checkpoint=True`. A copy that has not saved yet starts from the shared directory."""
-    own = Path(output_dir, f"learner-{copy_number()}")
-    return (own.is_dir() and get_last_checkpoint(str(own))) or get_last_checkpoint(output_dir)
 
 
 def _without_step_limit(on_step_end: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any) -> Any:

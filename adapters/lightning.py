@@ -14,10 +14,12 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from ..common.errors import MissingLibrary, SettingError
+from ..common.process import outcome
+from ..learner.arguments import launcher_options
 from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, reseed_loader
-from .training import Training
+from .training import Training, copy_number, with_outside_parameters
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -27,27 +29,14 @@ LIBRARIES = [name for name in ("lightning", "pytorch_lightning") if find_spec(na
 if not LIBRARIES:
     raise MissingLibrary.of(__name__, "lightning>=2.4", extra="lightning")
 IMPORTED = [name for name in LIBRARIES if name in sys.modules]
+_COPY_KEY = "diloco_copy"
+"""The entry of a checkpoint that says which copy of `diloco up` has saved it."""
 
 
 class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBRARIES)):  # type: ignore[misc]
-    """Turns a Lightning Trainer into a learner.
+    """The callback that attach() adds to a Lightning Trainer. It can also be passed to the Trainer directly.
 
-    The callback joins the run when training begins, and fit() returns with the final global weights in the model. The
-    script keeps its `max_steps` or `max_epochs` and its schedulers (see docs/adapters.md).
-
-    Trainer.fit() raises the same errors as join() and Session.step(). On SIGTERM, the learner uploads its unmerged work
-    after the current batch, and fit() raises SystemExit(143).
-
-    Args:
-        address: The broker's address, tcp://HOST:PORT, or a list of addresses. Defaults to DILOCO_BROKER.
-        stop_run: What to do when another callback stops the Trainer. If True, end the run for all learners, provided
-            that this learner has the permission. If False, only leave the run, which suits a job's time limit.
-        **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
-
-    Examples:
-        ```python
-        Trainer(max_epochs=3, callbacks=[DilocoCallback()]).fit(module, batches)
-        ```
+    See attach() for the arguments and errors. Unlike attach(), the callback needs a broker.
     """
 
     _training: Training
@@ -76,6 +65,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._resuming.callback(delattr, connector, "restore_loops")
             self._resuming.callback(limits.restore)
 
+    @outcome.records_errors
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._resuming.close()
         if sum(isinstance(each, DilocoCallback) for each in trainer.callbacks) > 1:
@@ -93,7 +83,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         options = _length(trainer, epoch_steps) | {"leave_on_sigterm": handles_sigterm}
         options["dataset_size"] = count_rows(trainer.fit_loop._combined_loader.flattened)  # noqa: SLF001
         options |= self._options
-        self._training = training = Training(pl_module, trainer.optimizers, trainer.global_step, options)
+        model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
+        self._training = training = Training(model, trainer.optimizers, trainer.global_step, options)
         self.session, self._limits = training.session, _Limits(trainer)
         self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
         self._epoch_is_empty = False
@@ -156,6 +147,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._validates = False
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        checkpoint[_COPY_KEY] = copy_number()
         if self.session is not None and self._training.active and not self._validates:
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
             base = {spec.name for spec in self.session.plan.layout.base}
@@ -166,6 +158,17 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                     name: each if name in base else each.to("cpu", copy=True) for name, each in checkpoint[key].items()
                 }
 
+    @outcome.records_errors
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        saved_by = checkpoint.get(_COPY_KEY)
+        is_of_other_copy = saved_by and copy_number() and saved_by != copy_number()
+        if is_of_other_copy and (self._options | launcher_options()).get("local"):
+            raise SettingError(
+                f"{trainer.ckpt_path} holds the local tensors of learner-{saved_by}; give each copy its own "
+                "checkpoints, by putting {learner} in the command's output directory"
+            )
+
+    @outcome.records_errors
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self.session is None:
             raise SettingError("this Trainer had no steps to take; raise max_steps or max_epochs, or give it batches")
@@ -259,6 +262,16 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self.finished = self.session.finished
             self.session = self._loaders = None
             del self._training, self._limits
+
+
+def callback_of(trainer: Trainer) -> DilocoCallback | None:
+    return next((each for each in trainer.callbacks if isinstance(each, DilocoCallback)), None)
+
+
+def install(trainer: Trainer, callback: DilocoCallback) -> None:
+    """Add the callback, unless the Trainer has it. Lightning requires checkpoint callbacks to come last."""
+    if callback not in trainer.callbacks:
+        trainer.callbacks.insert(len(trainer.callbacks) - len(_callbacks(trainer, "Checkpoint")), callback)
 
 
 class _Limits:

@@ -16,12 +16,14 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DistributedSampler
 
-from ..common.config import COPY_VARIABLE, variable
+from ..common.config import COPY_VARIABLE
 from ..common.errors import SettingError
 from ..common.log import get_logger
-from ..learner.arguments import address_text
+from ..common.process import outcome
+from ..learner.arguments import check_first_training, launcher_options
 from ..learner.checks.training_checks import sample_of
-from ..learner.model.optimizer_groups import Optimizers
+from ..learner.model.optimizer_groups import Optimizers, as_list
+from ..learner.model.tensors import WithParameters
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
 from .batches import main_input, plain_batch_sampler, reseed_process
@@ -29,13 +31,35 @@ from .learning_rate import follow_run
 
 log = get_logger("learner")
 
-_finished_brokers: set[str] = set()
-"""Brokers of `diloco up` whose run this process has finished. Any other broker may go on to serve a new run."""
-
 
 def copy_number() -> int:
     """Return this learner's number under `diloco up`, or 0."""
     return int(os.environ.get(COPY_VARIABLE) or 0)
+
+
+def wrap(cleanup: ExitStack, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
+    """Until `cleanup` closes, call `wrapper(original, ...)` in place of one object's method."""
+    original = getattr(owner, method)
+    if method in vars(owner):
+        cleanup.callback(setattr, owner, method, original)
+    else:
+        cleanup.callback(delattr, owner, method)
+    setattr(owner, method, partial(wrapper, original))
+
+
+def with_outside_parameters(model: nn.Module, optimizer: Optimizers, trainer: Any) -> nn.Module:
+    """Return `model` together with the parameters that the optimizer trains outside it, such as a loss's weights."""
+    inside = set(model.parameters())
+    held = (tensor for each in as_list(optimizer) for group in each.param_groups for tensor in group["params"])
+    outside = [each for each in held if isinstance(each, nn.Parameter) and each.requires_grad and each not in inside]
+    if not outside:
+        return model
+    names: dict[Tensor, str] = {}
+    for attribute, value in vars(trainer).items():
+        if isinstance(value, nn.Module):
+            names |= {parameter: name for name, parameter in value.named_parameters(attribute)}
+    named = {f"trainer.{names.get(each, f'parameter_{index}')}": each for index, each in enumerate(outside)}
+    return WithParameters(model, named)
 
 
 class Training:
@@ -48,13 +72,12 @@ class Training:
         options: Keyword arguments for join(), including the script's length in `steps`, and the callback's `stop_run`.
     """
 
+    @outcome.records_errors
     def __init__(self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any]) -> None:
-        self._model, options = model, dict(options)
+        self._model, options = model, options | launcher_options()
         self._stops_run: bool = options.pop("stop_run")
-        self._broker = address_text(options["address"] or os.environ.get(variable("broker"), ""))
         self._copy = copy_number()
-        if self._broker in _finished_brokers:
-            raise SettingError(f"this script has already finished its run; {_ONE_CALL}")
+        check_first_training(options["address"])
         self.session = session = join(model, optimizer, **options)
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""
@@ -64,6 +87,12 @@ class Training:
         self._dataset_size: int | None = options["dataset_size"]
         self._left = False
         reseed_process(session.data_seed)
+        lacks_local_tensors = bool(options.get("local")) and any(session.versions) and not resumed_step
+        if lacks_local_tensors and session.finished:
+            session.close()
+            raise SettingError("the run has finished, but it does not have this site's local tensors; " + _RESUME_LOCAL)
+        if lacks_local_tensors:
+            self.warn("local_tensors_untrained", "this site's local tensors start over in mid-run; " + _RESUME_LOCAL)
         if session.finished:
             self.warn("nothing_to_train", f"the run has already finished, and its final model is loaded; {_ONE_CALL}")
         elif resumed_step:
@@ -76,12 +105,7 @@ class Training:
 
     def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
         """Until close(), call `wrapper(original, ...)` in place of one object's method."""
-        original = getattr(owner, method)
-        if method in vars(owner):
-            self.cleanup.callback(setattr, owner, method, original)
-        else:
-            self.cleanup.callback(delattr, owner, method)
-        setattr(owner, method, partial(wrapper, original))
+        wrap(self.cleanup, owner, method, wrapper)
 
     def follow(self, scheduler: Any, period: float = 1) -> None:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
@@ -149,8 +173,6 @@ class Training:
 
     def close(self, error: BaseException | None = None) -> None:
         self._left = True
-        if self.session.finished and self._copy and self._broker == os.environ.get(variable("broker")):
-            _finished_brokers.add(self._broker)
         self.cleanup.close()
         self.session.__exit__(type(error), error, None)
 
@@ -198,6 +220,7 @@ class Training:
 
 
 _ONE_CALL = "a run covers one call to train() or fit(), so start a separate run for each stage or fold"
+_RESUME_LOCAL = "if this learner has trained before, resume it from its own checkpoint"
 _RESUMED = (
     "the trainer resumed at its step {} and keeps its optimizer state, but the schedule continues from the run's step "
     "{}, and the weights are the run's; only the first learner of a new run keeps a checkpoint's weights"

@@ -40,6 +40,7 @@ from ..common.process.stdio import echo, make_stdout_expendable, protect
 from ..common.redaction import KeySource, KeyText, redact
 from ..common.run.folder import RunFolder, display_path, find_run
 from ..launcher.config import UpConfig
+from ..launcher.script_options import ScriptOptions
 from ..recipes.options import LocalOptions
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
 from .keys_command import keys
@@ -109,7 +110,8 @@ def _open_log(context: click.Context, process: str, config: Any, **more: Any) ->
 @options_of(RunSettings, leave_out=LAB_ONLY, defaults={"run": "date and time", **_LENGTH_DEFAULTS})
 @options_of(TaskSettings)
 @options_of(LocalOptions, leave_out=("model",))
-@options_of(UpConfig, leave_out=tuple(LocalOptions.types()))
+@options_of(ScriptOptions)
+@options_of(UpConfig, leave_out=(*LocalOptions.types(), *ScriptOptions.types()))
 @click.pass_context
 def up(context: click.Context, /, **_options: Any) -> int:
     """Train on this machine, with one process per component.
@@ -117,11 +119,12 @@ def up(context: click.Context, /, **_options: Any) -> int:
     Starts Redis, the broker, the syncer, the evaluator and the learners, and restarts any that fail. The first Ctrl-C
     merges the learners' work, saves and exits; the second kills everything. `--resume NAME` continues a stopped run.
 
-    With a COMMAND, each learner runs that command on its own GPUs. The script calls join(model, optimizer) or uses
-    DilocoCallback(), which find the run through the environment. {learner} in COMMAND is replaced by the learner's
-    name.
+    With a COMMAND, each learner runs that command on its own GPUs. A Hugging Face or Lightning Trainer joins the run
+    automatically; any other loop calls join(model, optimizer). {learner} in COMMAND is replaced by the learner's name.
 
     Example: diloco up --learners 2 -- python train.py
+
+    Example: diloco up --learners 2 -- trl sft --config my-config.yaml
 
     Example: diloco up --learners 0 --host 0.0.0.0
 
@@ -194,6 +197,7 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 @options_of(LearnerConfig, leave_out=("name", "length"))
 @options_of(LocalOptions, "model")
 @options_of(UpConfig, "data", "device", "save_state")
+@options_of(ScriptOptions)
 @click.option(
     "--threads", type=click.IntRange(0), default=0, show_default=True, help="Number of CPU threads. 0 = all cores."
 )
@@ -204,8 +208,9 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
     All settings come from the run. With a Hugging Face model, each learner can have its own --data. Press Ctrl-C to
     leave the run at any time; the other learners continue.
 
-    With a COMMAND, that script is the learner. The exit codes match the built-in learner's, even under torchrun: 0 only
-    if the run finished, 143 after SIGTERM, and otherwise the code of the session's error, whose message is printed.
+    With a COMMAND, that script is the learner, and its Hugging Face or Lightning Trainer joins automatically. The exit
+    codes match the built-in learner's, even under torchrun: 0 only if the run finished, 143 after SIGTERM, and
+    otherwise the code of the session's error, whose message is printed.
 
     Example: diloco learner --broker tcp://HOST:5550 --device cuda
 
@@ -218,13 +223,14 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
         from ..launcher.learner_command import run_learner_command
 
         target = ("broker", "run", "name", "key")
-        reject_options(
-            [name for name in options if name not in target], "applies only to the built-in learner, not to a COMMAND"
-        )
+        built_in = [name for name in options if name not in (*target, *ScriptOptions.types())]
+        reject_options(built_in, "applies only to the built-in learner, not to a COMMAND")
         given = {variable(name): str(options[name]) for name in target if options[name]}
+        given |= ScriptOptions.of(options).script_environment()
         if isinstance(key := options["key"], KeyText):
             given[variable("key")] = os.fsdecode(key.content)
         return run_learner_command(command, given)
+    reject_options(ScriptOptions.types(), "applies only to your own script; add `-- COMMAND`")
     from ..learner.net.discovery import resolve_name
 
     own = resolve_name(options["run"], options["name"] or None, options["key"], "learner")
@@ -481,7 +487,7 @@ def _export_to_stdout(folder: RunFolder, kept: KeptModel | None) -> None:
         raise SettingError("--to - writes binary data; redirect it, as in `> model.safetensors`")
     with TemporaryDirectory(prefix=".export-", dir=folder.path) as scratch:
         file = export_model(folder, Path(scratch) / "model.safetensors", kept)
-        _note_missing_base(file)
+        _note_missing_tensors(file)
         with file.open("rb") as source:
             shutil.copyfileobj(source, sys.stdout.buffer)
 
@@ -495,14 +501,16 @@ def _export(folder: RunFolder, to: Path | None, model: str, kept: KeptModel | No
         return
     reject_options(("model", "merge"), _NEEDS_FOLDER)
     echo(display_path(file := export_model(folder, to, kept)))
-    _note_missing_base(file)
+    _note_missing_tensors(file)
 
 
-def _note_missing_base(file: Path) -> None:
+def _note_missing_tensors(file: Path) -> None:
     from ..syncer.storage.model_file import read_base
 
     if (base := read_base(file)).tensors:
         echo(f"the file omits the base model; load it on top of {base.provenance.describe_base()}", err=True)
+    if base.provenance.local:
+        echo(base.provenance.describe_local(), err=True)
 
 
 @group.command()

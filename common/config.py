@@ -139,6 +139,12 @@ and DiLoCo also sends the whole model at once. These two keep the default merge 
 ENV_PREFIX = "DILOCO_"
 COPY_VARIABLE = "DILOCO_COPY"
 """The variable that holds the 1-based index of a copy started by `diloco up -- COMMAND`."""
+FIRST_LEARNER = "learner-1"
+"""The first copy, which may end the run and owns the script's output directory."""
+ATTACH_VARIABLE = "DECOUPLED_DILOCO_ATTACH"
+"""The variable that is not empty if the Trainers of a launched command join without a call to attach()."""
+JOIN_OPTIONS_VARIABLE = "DECOUPLED_DILOCO_JOIN_OPTIONS"
+"""The variable in which a launcher passes arguments of join() to a script, as a JSON object."""
 
 
 def check_name(what: str, name: str) -> str:

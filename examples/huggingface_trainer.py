@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+import decoupled_diloco
 import torch
-from decoupled_diloco.adapters.huggingface import DilocoCallback
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, Trainer, TrainingArguments
 
@@ -37,7 +37,7 @@ trainer = Trainer(
     arguments,
     train_dataset=rows[100:],
     eval_dataset=rows[:100],
-    callbacks=[DilocoCallback()],
 )
+decoupled_diloco.attach(trainer)
 trainer.train()
 print(f"loss {trainer.evaluate()['eval_loss']:.4f}")

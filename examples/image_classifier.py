@@ -2,10 +2,10 @@
 
 import sys
 
+import decoupled_diloco
 import numpy as np
 import torch
 from datasets import load_dataset
-from decoupled_diloco.adapters.lightning import DilocoCallback
 from lightning import LightningModule, Trainer
 from torch.utils.data import DataLoader
 from transformers import AutoModelForImageClassification
@@ -42,11 +42,8 @@ data = load_dataset("imagefolder", data_dir=sys.argv[1], split="train").train_te
 training = DataLoader(data["train"], batch_size=8, shuffle=True, drop_last=True, collate_fn=collate)
 held_out = DataLoader(data["test"], batch_size=8, collate_fn=collate)
 module = Classifier(data["train"].features["label"].num_classes)
-trainer = Trainer(
-    max_epochs=3,
-    logger=False,
-    callbacks=[DilocoCallback()],
-)
+trainer = Trainer(max_epochs=3, logger=False)
+decoupled_diloco.attach(trainer)
 print(f"initial loss {trainer.validate(module, held_out, verbose=False)[0]['loss']:.4f}")
 trainer.fit(module, training, held_out)
 print(f"loss {trainer.validate(module, held_out, verbose=False)[0]['loss']:.4f}")

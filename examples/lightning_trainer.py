@@ -1,7 +1,7 @@
 """A Lightning Trainer that joins a run through a callback."""
 
+import decoupled_diloco
 import torch
-from decoupled_diloco.adapters.lightning import DilocoCallback
 from lightning import LightningModule, Trainer
 from project import batches, new_model
 from torch.nn.functional import mse_loss
@@ -21,13 +21,8 @@ class Regression(LightningModule):
 
 
 module = Regression()
-trainer = Trainer(
-    max_steps=400,
-    devices=1,
-    logger=False,
-    enable_checkpointing=False,
-    callbacks=[DilocoCallback(loss_should_fall=True)],
-)
+trainer = Trainer(max_steps=400, devices=1, logger=False, enable_checkpointing=False)
+decoupled_diloco.attach(trainer, loss_should_fall=True)
 trainer.fit(module, batches(torch.seed()))
 
 x, y = next(batches(0))

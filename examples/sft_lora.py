@@ -2,9 +2,9 @@
 
 import sys
 
+import decoupled_diloco
 import torch
 from datasets import load_dataset
-from decoupled_diloco.adapters.huggingface import DilocoCallback
 from peft import LoraConfig
 from trl import SFTConfig, SFTTrainer
 
@@ -21,8 +21,8 @@ trainer = SFTTrainer(
     train_dataset=data["train"],
     eval_dataset=data["test"],
     peft_config=LoraConfig(r=8, target_modules=["q_proj", "v_proj"], task_type="CAUSAL_LM"),
-    callbacks=[DilocoCallback()],
 )
+decoupled_diloco.attach(trainer)
 print(f"initial loss {trainer.evaluate()['eval_loss']:.4f}")
 trainer.train()
 print(f"loss {trainer.evaluate()['eval_loss']:.4f}")

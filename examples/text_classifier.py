@@ -2,8 +2,8 @@
 
 import sys
 
+import decoupled_diloco
 from datasets import load_dataset
-from decoupled_diloco.adapters.huggingface import DilocoCallback
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, Trainer, TrainingArguments
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
@@ -17,8 +17,8 @@ trainer = Trainer(
     train_dataset=data["train"],
     eval_dataset=data["test"],
     processing_class=tokenizer,
-    callbacks=[DilocoCallback()],
 )
+decoupled_diloco.attach(trainer)
 print(f"initial loss {trainer.evaluate()['eval_loss']:.4f}")
 trainer.train()
 print(f"loss {trainer.evaluate()['eval_loss']:.4f}")

@@ -9,10 +9,11 @@ from typing import Any
 from ..common.config import PresetName, RunSettings, SyncerConfig, setting
 from ..common.errors import SettingError
 from ..recipes.options import LocalOptions, is_hub_dataset
+from .script_options import ScriptOptions
 
 
 @dataclass(frozen=True, kw_only=True)
-class UpConfig(LocalOptions):
+class UpConfig(LocalOptions, ScriptOptions):
     """Configuration of `diloco up`: learners, hardware, data, ports and output."""
 
     preset: PresetName = "decoupled"
@@ -110,7 +111,7 @@ class UpConfig(LocalOptions):
         """Return the values that settings.json stores for --resume."""
         names = ["learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape", "memory_gb"]
         paths = {"data": self.data, "eval_data": self.eval_data, "init": self.init}
-        names += ["save_state", "metrics_address", "tensorboard", "keep_gb"]
+        names += ["save_state", "metrics_address", "tensorboard", "keep_gb", *ScriptOptions.types()]
         values = {name: getattr(self, name) for name in names}
         return values | {name: None if path is None else _absolute(path) for name, path in paths.items()}
 

@@ -67,6 +67,8 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
     if model not in ("", name):
         name, revision, adapter_revision = full_name(model), "", None
     is_adapter = bool(config) and not merge
+    if base.provenance.local and not is_adapter:
+        raise SettingError(f"{base.provenance.describe_local()}; use a site's own saved model, or {_PLAIN_FILE}")
     if merge and config.get("task_type") not in (None, "CAUSAL_LM"):
         raise SettingError(
             "--merge supports only causal language models; export the adapter, load it, and call merge_and_unload()"
@@ -94,6 +96,8 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
             _write_model(source(weights=bool(base.tensors)), name, file, config, target)
         for written in target.glob("*.safetensors"):  # safetensors creates owner-only files
             written.chmod(next(target.glob("*config.json")).stat().st_mode)
+    if base.provenance.local:
+        echo(f"diloco: {base.provenance.describe_local()}", err=True)
     if task is None:
         echo(f"diloco: {_SCRIPT_CHANGES}", err=True)
 

@@ -6,6 +6,7 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
+from ..common.config import FIRST_LEARNER
 from ..common.errors import SettingError
 from ..common.net.auth_keys import Role, new_key, revoke
 from ..common.net.sockets import Address
@@ -14,8 +15,6 @@ from .ports import LOOPBACK
 
 REMOTE = "remote"
 """Name of the key shared by remote learners."""
-FIRST_LEARNER = "learner-1"
-"""The learner that is allowed to stop the run."""
 _ROLES: dict[str, Role] = {"syncer": "syncer", "evaluator": "observer"}
 _LOOPBACK_OF = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 only compared
 

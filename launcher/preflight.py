@@ -43,6 +43,7 @@ from .run_storage import (
     save_setup,
     stored_setup,
 )
+from .script_options import ScriptOptions
 
 _MODEL_SHAPE = ("task", "layers", "width", "model", "revision", "from_scratch", "lora", "lora_alpha", "lora_targets")
 """The task settings that a checkpoint's tensors depend on."""
@@ -125,6 +126,7 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
         command = _given_command(given, config)
         is_hub_without_task = not config.learners and not _task_options(given)
         own_model = command is not None or is_hub_without_task
+    _check_script_options(given, command)
     has_only_remote_data = bool(config.model) and not (config.data or config.eval_data)
     if own_model or has_only_remote_data:
         config = replace(config, evaluator=False)
@@ -159,6 +161,11 @@ def _given_command(given: Mapping[str, Any], config: UpConfig) -> Command | None
     if not config.learners:
         raise SettingError("--learners 0 starts no copy of the command; raise --learners, or omit the command")
     return command
+
+
+def _check_script_options(given: Mapping[str, Any], command: Command | None) -> None:
+    if command is None and (options := [flag(name) for name in ScriptOptions.types() if name in given]):
+        raise SettingError(f"{options[0]} applies only to your own script; pass it where you give `-- COMMAND`")
 
 
 def _with_remembered(setup: Setup, given: Mapping[str, Any]) -> UpConfig:
@@ -200,6 +207,7 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         config = _with_remembered(setup, given)
         config.check(setup.settings)
         command = _inherited_command(folder, setup, given, config)
+        _check_script_options(given, command)
         if folder.has_finished(setup.settings.steps):
             done = folder.summary().get("t")
             steps, epochs = setup.settings.steps, setup.settings.epochs

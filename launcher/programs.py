@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ..common.config import COPY_VARIABLE, flag, variable
+from ..common.config import COPY_VARIABLE, FIRST_LEARNER, flag, variable
 from ..common.net.sockets import Address
 from ..common.process import outcome
 from ..common.process.limits import usable_cores
@@ -20,7 +20,7 @@ from ..common.run.journal import FOLDER
 from . import reaper
 from .child_processes import Launch, spawn
 from .command import Command, split_gpus, visible_gpus
-from .hub import FIRST_LEARNER, key_file, local_host
+from .hub import key_file, local_host
 from .ports import free_port
 from .preflight import Prepared
 from .restarts import Role
@@ -124,6 +124,7 @@ def _launch_script(prepared: Prepared, command: Command, name: str, gpus: list[s
         outcome.VARIABLE: str(outcomes),
         "PYTHONUNBUFFERED": "1",
         "OMP_WAIT_POLICY": os.environ.get("OMP_WAIT_POLICY", "PASSIVE"),
+        **config.script_environment(),
         **_access(prepared, name),
     }
     if gpus or config.device == "cpu":

@@ -37,8 +37,7 @@ _LEARNERS_SAVE_SECONDS = 30.0
 """Shutdown timeout for learners that may be uploading their work and saving their state."""
 _LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
 """How long the built-in learners and the evaluator get to exit on their own after the syncer has finished."""
-_HOW_TO_JOIN = "the script must call decoupled_diloco.join(model, optimizer) or use DilocoCallback(), with no address"
-_NOT_JOINED = "{name} has not joined after {seconds:.0f} s; unless it is loading, " + _HOW_TO_JOIN
+_NOT_JOINED = "{name} has not joined after {seconds:.0f} s; unless it is loading, " + outcome.HOW_TO_JOIN
 _STORAGE_LOST = (
     "the syncer cannot continue: {error}\nThe learners keep running until they have saved the global model, which "
     "takes their orphan timeout (ten minutes by default). If the storage is intact or can be restored, press Ctrl-C, "
@@ -264,7 +263,7 @@ class Supervisor:
         name, keeps_code = child.name, ended.is_rejection or ended.code in PERMANENT_EXIT_CODES
         failed = f"{name} failed ({ended})"
         if child.role is Role.SCRIPT and ended.code == 0:
-            message = f"{name} exited without joining; {_HOW_TO_JOIN}"
+            message = f"{name} exited without joining; {outcome.HOW_TO_JOIN}"
         elif child.role is Role.SCRIPT:
             when = "" if ended.has_joined else " before it joined"
             message = f"{failed}{when}: {ended.error}" if ended.error else f"{failed}{when}; see its output above"

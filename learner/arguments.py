@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from difflib import get_close_matches
 from functools import wraps
+from inspect import signature
 from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, cast, overload
 
-from ..common.config import DEFAULT_PORT, variable
+from ..common.config import DEFAULT_PORT, JOIN_OPTIONS_VARIABLE, variable
 from ..common.errors import SettingError
+from ..common.process import outcome
 from ..common.redaction import KeySource, key_source
 
 P = ParamSpec("P")
@@ -35,6 +39,49 @@ def with_leading_address(function: Callable[P, R_co]) -> WithLeadingAddress[P, R
         return untyped(*args, **kwargs)
 
     return cast("WithLeadingAddress[P, R_co]", call)
+
+
+def launcher_options() -> dict[str, Any]:
+    """Return the arguments of join() and attach() that were given on the launcher's command line."""
+    return dict(json.loads(os.environ.get(JOIN_OPTIONS_VARIABLE) or "{}"))
+
+
+def with_launcher_options(function: Callable[P, R_co]) -> Callable[P, R_co]:
+    """Decorator for join(), whose arguments the launcher's command line overrides."""
+    untyped: Callable[..., Any] = function
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        options = {name: value for name, value in launcher_options().items() if name != "stop_run"}  # for attach()
+        check_options(function, options)
+        return untyped(*args, **kwargs | options)
+
+    return call
+
+
+def check_options(function: Callable[..., Any], names: Iterable[str]) -> None:
+    """Raise SettingError unless join(), which is `function`, has these keyword arguments."""
+    known = [name for name, each in signature(function).parameters.items() if each.kind is each.KEYWORD_ONLY]
+    for name in names:
+        if name not in known:
+            similar = get_close_matches(name, known, n=1)
+            advice = f"did you mean {similar[0]}?" if similar else f"it takes {', '.join(known)}"
+            raise SettingError(f"join() has no option {name!r}; {advice}")
+
+
+def check_first_training(address: str | Sequence[str] | None) -> None:
+    """Raise SettingError if this launched command has already finished the run at `address`."""
+    is_launchers_run = address is None or address_text(address) == _variable("broker")
+    if is_launchers_run and outcome.command_has_finished():
+        raise SettingError(
+            "this command has already finished its run; a run covers one call to train() or fit(), so start a "
+            "separate run for each stage or fold. If an earlier Trainer should not have joined, pass --no-attach"
+        )
+
+
+def names_a_run(address: str | Sequence[str] | None) -> bool:
+    """Return whether `address` or the environment names a broker."""
+    return address is not None or _variable("broker") is not None
 
 
 def _is_address(value: object) -> bool:

@@ -9,6 +9,7 @@ from ..common.log import get_logger
 from ..common.net.messages import Call
 from ..common.process import outcome
 from ..common.run.folder import Setup
+from .checks.site_buffers import SiteBufferCheck
 from .checks.step_checks import StepChecks
 from .checks.training_checks import heal_moments
 from .exchange import ModelExchange
@@ -50,6 +51,7 @@ class BoundaryHandler:
         *,
         exchange: ModelExchange,
         checks: StepChecks,
+        buffers: SiteBufferCheck,
         recorder: StepRecorder,
         journal: LearnerJournal,
         setup: Setup,
@@ -57,6 +59,7 @@ class BoundaryHandler:
         self._link, self._lockstep, self._setup = link, lockstep, setup
         self._exchange, self._counters = exchange, exchange.counters
         self._checks, self._recorder, self._journal = checks, recorder, journal
+        self._buffers = buffers
         self.finished = self.preempted = self.has_idle_ranks = False
         self._is_resetting = False
         self._last_reset_step: int | None = None
@@ -162,6 +165,7 @@ class BoundaryHandler:
     def _adopt(self, pending: Boundary) -> None:
         if not pending.arrivals:
             return
+        self._buffers.before_adoption(pending.arrivals)
         with self._checks.low_precision.adoption({arrival.fragment for arrival in pending.arrivals}):
             self._exchange.adopt(pending.arrivals, reset=pending.reset)
         if pending.reset and self._is_resetting:

@@ -22,7 +22,7 @@ RAMP_STEPS = 20
 STALE_STEPS, STALE_SHARE = 1000, 0.1
 """A saved state is stale once its age, minus one checkpoint interval, exceeds both this many steps and this fraction of
 the run."""
-_KEYS = {"run", "model", "step", "merges", "total_steps", "ramps", "optimizers", "rng"}
+STATE_KEYS = {"run", "model", "step", "merges", "total_steps", "ramps", "optimizers", "rng", "local"}
 
 
 class LocalState:
@@ -55,13 +55,20 @@ class LocalState:
             "ramps": self._ramps,
             "optimizers": {str(index): each.state_dict() for index, each in enumerate(self._optimizer_states())},
             "rng": {self._rank_key: rng_state(self._device)},
+            "local": self._exchange.local_model.local_tensors(),
         }
 
     def restore(self, state: Mapping[str, Any], progress: Progress) -> bool:
-        if missing := _KEYS - {*state}:
+        if missing := STATE_KEYS - {*state}:
             raise SettingError(f"this state has no {min(missing)!r}; pass the result of session.state_dict()")
+        # The run has no copy of the local tensors, so even old ones are better than untrained ones.
+        has_local_tensors = state["run"] == self._me.run and self._fits_model(state) and bool(state["local"])
+        if has_local_tensors:
+            self._exchange.local_model.load_local(state["local"])
         if problem := self._problem_with(state, progress):
-            log.warning("state_ignored", learner=self._me.name, message=f"starting without the saved state: {problem}")
+            rest = ", except for its local tensors" if has_local_tensors else ""
+            message = f"starting without the saved state{rest}: {problem}"
+            log.warning("state_ignored", learner=self._me.name, message=message)
             return False
         for index, optimizer in enumerate(self._optimizer_states()):
             optimizer.load_state_dict(state["optimizers"][str(index)])
@@ -78,7 +85,7 @@ class LocalState:
         optimizers = self._optimizer_states()
         if state["run"] != self._me.run:
             return f"it belongs to run {state['run']}"
-        if state["model"] != self._me.layout.fingerprint:
+        if not self._fits_model(state):
             return "it belongs to a different model"
         if state["merges"] > self._merges:  # unlike steps, versions are not extrapolated
             return "it is ahead of the run, so it probably belongs to an earlier run with the same name"
@@ -89,6 +96,11 @@ class LocalState:
             return "it has a different number of optimizers"
         problems = (each.problem_with(state["optimizers"][str(index)]) for index, each in enumerate(optimizers))
         return next(filter(None, problems), "")
+
+    def _fits_model(self, state: Mapping[str, Any]) -> bool:
+        own = {name: tensor.shape for name, tensor in self._exchange.local_model.local_tensors().items()}
+        saved = {name: tensor.shape for name, tensor in state["local"].items()}
+        return bool(state["model"] == self._me.layout.fingerprint) and own == saved
 
     @property
     def _merges(self) -> int:

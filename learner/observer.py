@@ -12,12 +12,13 @@ from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError
 from ..common.net.messages import SyncerHeartbeat
 from ..common.redaction import KeySource
-from ..common.tensors.fragments import Plan
-from .arguments import address_text
+from ..common.tensors.fragments import Plan, Provenance
+from .arguments import address_text, launcher_options
 from .checks.owner import Owner
 from .model.base import with_base
 from .model.layout import Merge, inventory
 from .model.local_model import LocalModel, outside_inference_mode
+from .model.local_tensors import Patterns, local_patterns
 from .net.connect import connect
 from .state.timing import Progress
 
@@ -37,6 +38,7 @@ class Observer:
         name: The observer's name, as in `join`.
         key: The path or text of a key file with the observer or learner role, if the broker requires one.
         merge: The value that the run's learners pass to `join`.
+        local: The value that the run's learners pass to `join`. These tensors of `model` are left unchanged.
         send_frozen: The value that the run's learners pass to `join`.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
 
@@ -63,15 +65,18 @@ class Observer:
         name: str | None = None,
         key: KeySource | str | None = None,
         merge: Merge = None,
+        local: Patterns | None = None,
         send_frozen: bool = False,
         join_timeout_seconds: float = 60.0,
     ) -> None:
+        patterns = local_patterns(launcher_options().get("local", local))
         self._link, joined = connect(
-            with_base(model, inventory(model, merge=merge), send_frozen=send_frozen),
+            with_base(model, inventory(model, merge=merge, local=patterns), send_frozen=send_frozen),
             address_text(address),
             run=run,
             name=name,
             key=key,
+            provenance=Provenance(local=", ".join(patterns)),
             join_timeout_seconds=join_timeout_seconds,
         )
         self._mailbox = self._link.mailbox

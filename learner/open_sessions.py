@@ -58,6 +58,8 @@ class OpenSessions:
 
     def __init__(self) -> None:
         self._entries: dict[_Session, _Entry] = {}
+        self.has_automatic_trainer = False
+        """Whether a launcher's hook has attached a Trainer of this process."""
         self._shell: Any = None
         self._cell = ""
         os.register_at_fork(after_in_child=self._entries.clear)

@@ -19,32 +19,36 @@ Training ends in one of these ways, and close() or abort() then tells the syncer
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from traceback import walk_tb
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 from typing_extensions import Self
 
-from ..common.config import RunSettings, ScriptLength, TaskSettings
+from ..common.config import COPY_VARIABLE, FIRST_LEARNER, RunSettings, ScriptLength, TaskSettings
 from ..common.errors import DilocoError, Diverged, LimitReached, SettingError
 from ..common.log import get_logger
+from ..common.printable import first_names
 from ..common.process import outcome
 from ..common.redaction import KeySource
 from ..common.run.folder import Setup
 from ..common.tensors.device import LeadLimit
 from ..common.tensors.fragments import MergeKind, Plan
-from .arguments import resolve_target, with_leading_address
+from .arguments import check_first_training, names_a_run, resolve_target, with_launcher_options, with_leading_address
 from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
 from .checks.loaded_weights import LoadedWeights
 from .checks.shared_epochs import SharingCheck
+from .checks.site_buffers import SiteBufferCheck
 from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, moments_of
 from .exchange import ModelExchange
@@ -55,9 +59,10 @@ from .lr_scaling import find_peak, lr_scale, schedule_fraction
 from .mesh.join import Mesh
 from .mesh.topology import data_split, learner_group, name_in_job
 from .mesh.uneven_inputs import leave_join_blocks, on_inputs_exhausted
-from .model.base import provenance_of, with_base
+from .model.base import describe_labels, provenance_of, with_base
 from .model.layout import inventory
 from .model.local_model import LocalModel, outside_inference_mode
+from .model.local_tensors import Patterns, local_patterns
 from .model.optimizer_groups import Optimizers, as_list
 from .net.connect import connect
 from .net.link import SessionLink
@@ -65,6 +70,7 @@ from .open_sessions import open_sessions
 from .protocol.heartbeat import HURRY_SECONDS
 from .sampler import RunSampler
 from .sigterm import SigtermHandler
+from .solo import SoloSession
 from .state.counters import Counters
 from .state.lockstep import Lockstep
 from .state.mailbox import Joined
@@ -81,6 +87,7 @@ _DISCARDED = (
     "this model appears to have held loaded or trained weights, and join() replaced them with the run's. That is "
     "expected when a learner resumes; to train from your weights instead, start a new run with this learner first"
 )
+_LOCAL = "the run does not store {}; save them with your model, and load them when this learner restarts"
 _OUT_OF_MEMORY = (
     "{} ran out of device memory while exchanging a fragment, which takes {:,.0f} MB; it has left, and the run "
     "continues. Lower the batch size, or start a run with more --fragments"
@@ -96,6 +103,7 @@ GRACE_SECONDS = 3.0
 
 @with_leading_address
 @outcome.records_errors
+@with_launcher_options
 @outside_inference_mode
 def join(
     model: nn.Module,
@@ -104,6 +112,8 @@ def join(
     address: str | Sequence[str] | None = None,
     name: str | None = None,
     run: str = "",
+    optional: bool = False,
+    local: Patterns | None = None,
     masters: Mapping[str, Tensor] | None = None,
     merge: Mapping[str, MergeKind] | None = None,
     send_frozen: bool = False,
@@ -146,6 +156,11 @@ def join(
         name: The learner's name, [a-z0-9-]. Defaults to DILOCO_NAME, or else to the key's name, the host name and
             four random characters.
         run: The run's name. Defaults to DILOCO_RUN, the key's run, or else the only run on the broker.
+        optional: If True and no broker is named, the script trains alone. The returned session then only counts steps,
+            up to the script's length. A broker that is named but unreachable is still an error.
+        local: Name patterns of the parameters and buffers that stay at this site, such as `["classifier.*",
+            "*.running_*"]`. They are never sent or overwritten, and their shapes may differ between learners. Only the
+            script's own checkpoints contain them (see docs/sites.md). Must be the same on all learners.
         masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
         merge: Maps a parameter name to its merge method, in place of the one that is inferred from the model: "mean",
             "rda", "hidden", "experts" or "lora" (see docs/concepts/merge.md). Map a buffer's name to "mean" to average
@@ -206,9 +221,14 @@ def join(
         ```
     """
     group = learner_group(process_group)
+    if optional and not names_a_run(address):
+        alone = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data, dataset_size=dataset_size)
+        return cast("Session", SoloSession(optimizer, alone.steps, data_split(model, group)))
     mesh = None if group is None else Mesh(group, join_timeout_seconds)
     try:
         target = resolve_target(address, run, name, key)
+        if open_sessions.has_automatic_trainer:  # it may have used up the run that the script meant for this loop
+            check_first_training(address)
         if process_group is not None and name is None and target.name is not None:
             target = target._replace(name=name_in_job(target.name, process_group))
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
@@ -221,12 +241,15 @@ def join(
             dataset_size=dataset_size,
             loss_should_fall=loss_should_fall,
         )
-        entries = with_base(model, inventory(model, optimizer, masters, merge), send_frozen=send_frozen)
+        patterns = local_patterns(local)
+        all_entries = inventory(model, optimizer, masters, merge, patterns)
+        entries = with_base(model, all_entries, send_frozen=send_frozen)
         split = data_split(model, group)
     except DilocoError as error:
         raise error if mesh is None else mesh.refuse(error) from None
     address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
     loaded = LoadedWeights(model, entries, in_mesh=mesh is not None)
+    provenance = provenance_of(model, base, loaded.id)
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         address,
@@ -234,7 +257,7 @@ def join(
         name=name,
         key=key,
         initial_model=lambda plan: LocalModel(model, plan, masters),
-        provenance=provenance_of(model, base, loaded.id),
+        provenance=replace(provenance, local=", ".join(patterns), labels=describe_labels(model, all_entries)),
         data_hash=data_hash,
         length=length,
         public_device=public_device,
@@ -261,6 +284,8 @@ def join(
     is_first_rank = mesh is None or mesh.rank == 0
     if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
         log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
+    if is_first_rank and (kept := [entry.name for entry in all_entries if entry.is_local]):
+        log.info("local_tensors", learner=session.name, message=_LOCAL.format(first_names(kept)))
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
         announce_length(session.name, length, link.mailbox.heartbeat, session.settings, has_hash=bool(data_hash))
     if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
@@ -309,7 +334,10 @@ class Session:
         # The adoption check compares the weights from before and after this block. The other checks start from after.
         adoption = AdoptionCheck(max(local_model.sources(joined.plan.fragments[0]), key=Tensor.numel))
         self._exchange = ModelExchange(link.mailbox, joined, local_model, Counters(link.me.who, joined.plan.P))
+        shared_data = link.me.length is None or link.me.length.shared_data
+        buffers = SiteBufferCheck(link.me.who, local_model, joined, shared_data=shared_data)
         self._load_global_model(joined)
+        buffers.joined()
 
         in_mid_run, group = joined.t > 0, self._lockstep.group
         self._checks = StepChecks(
@@ -329,6 +357,7 @@ class Session:
             self._lockstep,
             exchange=self._exchange,
             checks=self._checks,
+            buffers=buffers,
             recorder=self._recorder,
             journal=self._journal,
             setup=Setup(settings=self.settings, task=self.task),
@@ -569,6 +598,20 @@ class Session:
         return self._link.may_stop
 
     @property
+    def is_main_learner(self) -> bool:
+        """Whether this is the one learner that should publish results, for example to a model hub.
+
+        That is the first copy of `diloco up`. Otherwise it is the first by name of the learners in the latest merges,
+        so it can change until the run has finished. In a mesh, only the first rank's value is meaningful.
+        """
+        if copy := os.environ.get(COPY_VARIABLE):
+            return copy == "1"
+        names = {name for public in self._exchange.public for name, *_ in public.contributors}
+        if not names:  # at the end, a duplicate is better than no result
+            return self.finished
+        return self.name == (FIRST_LEARNER if FIRST_LEARNER in names else min(names))
+
+    @property
     def data_seed(self) -> int:
         """A seed from 0 to 2^32 - 1 for the order of this learner's training data.
 
@@ -661,11 +704,11 @@ class Session:
 
     @outside_inference_mode
     def state_dict(self) -> dict[str, Any]:
-        """Return the learner's local state: optimizer state, random number generators and step count.
+        """Return the learner's local state: optimizer state, random number generators, step count and `local` tensors.
 
         The run's checkpoints do not include this state. The result works with torch.save() and
-        torch.distributed.checkpoint, which also accepts the session itself. It references the optimizer's tensors
-        without copying them. It contains neither weights nor a data position. This method also works after close().
+        torch.distributed.checkpoint, which also accepts the session itself. It references tensors without copying
+        them. It contains neither the shared weights nor a data position. This method also works after close().
 
         Raises:
             SettingError: An optimizer wraps another one, as ZeroRedundancyOptimizer does.
@@ -676,7 +719,8 @@ class Session:
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> bool:
         """Restore the result of state_dict(). Call it after join() and before the first step.
 
-        The weights, the learning rate and `data_seed` do not change. A completed warm-up (see `ramp`) is not repeated.
+        The shared weights, the learning rate and `data_seed` do not change. A completed warm-up (see `ramp`) is not
+        repeated. The `local` tensors are restored even from a stale state.
 
         Args:
             state_dict: A state returned by state_dict().

@@ -8,6 +8,7 @@ from itertools import pairwise
 from statistics import fmean, median
 from typing import Literal, NamedTuple
 
+from ..common.printable import first_names
 from ..common.run.evaluation import is_evaluation_loss
 from ..common.run.folder import REPORTED_PART
 from ..common.run.history import Record
@@ -50,9 +51,13 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
         run: How commands refer to the run: its folder or its name.
     """
     verdict = _judge_losses(status, records, run)
-    if verdict.alert is None or not status.metrics.lr_scaled:
+    outliers = [learner.name for learner in status.learners if learner.outlier_reason and not learner.diverged]
+    if verdict.alert is None or not (outliers or status.metrics.lr_scaled):
         return verdict
-    advice = "the run has adapted the script's schedule to several learners, and --compensation off prevents that"
+    if outliers:
+        advice = f"but first see the warning about {first_names(outliers)}, which may be the cause"
+    else:
+        advice = "the run has adapted the script's schedule to several learners, and --compensation off prevents that"
     return verdict._replace(alert=replace(verdict.alert, message=f"{verdict.alert.message}; {advice}"))
 
 

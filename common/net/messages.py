@@ -14,7 +14,7 @@ from ..epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Lease, Range
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 18
+PROTOCOL = 19
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -376,7 +376,9 @@ class Hello(Identified, kind="hello"):
     adapter_config: str = _f(_text(Provenance.MAX_CONFIG_LENGTH), default="")
     weights_id: str = _f(_digest, default="")
     model_config: str = _f(_text(Provenance.MAX_MODEL_CONFIG_LENGTH), default="")
-    """These five are the model's Provenance."""
+    local: str = _f(_text(Provenance.MAX_SUMMARY_LENGTH), default="")
+    labels: str = _f(_text(Provenance.MAX_SUMMARY_LENGTH), default="")
+    """These seven are the model's Provenance."""
     steps: int = _f(_whole(0, MAX_STEPS), default=0)
     epochs_per_step: float = _f(_real(), default=0.0)
     in_epochs: bool = _f(_flag, default=False)

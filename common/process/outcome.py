@@ -36,10 +36,11 @@ UNFINISHED = Outcome(
     "the command exited before the run finished; train until session.step() returns False, or call session.finish() "
     "after the last batch",
 )
-NEVER_JOINED = Outcome(
-    2,
-    "the command exited without joining; it must call decoupled_diloco.join(model, optimizer) or use DilocoCallback()",
+HOW_TO_JOIN = (
+    "a training loop must call decoupled_diloco.join(model, optimizer), with no address. A Hugging Face or Lightning "
+    "Trainer needs decoupled_diloco.attach(trainer) if the command replaces PYTHONPATH or the Trainer has its own loop"
 )
+NEVER_JOINED = Outcome(2, f"the command exited without joining; {HOW_TO_JOIN}")
 
 
 def record(outcome: Outcome) -> None:
@@ -75,6 +76,12 @@ def recorded(folder: Path) -> list[Outcome]:
 def has_finished(outcomes: Sequence[Outcome]) -> bool:
     """Return whether any session has received the final model."""
     return any(each.exit_code == FINISHED.exit_code for each in outcomes)
+
+
+def command_has_finished() -> bool:
+    """Return whether a session of this launched command, in any of its processes, has received the final model."""
+    folder = os.environ.get(VARIABLE)
+    return folder is not None and has_finished(recorded(Path(folder)))
 
 
 def session_error(outcomes: Sequence[Outcome]) -> Outcome | None:

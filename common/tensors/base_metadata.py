@@ -6,7 +6,7 @@ import json
 
 from .fragments import QUANTIZATION_STATE, Layout
 
-PROVENANCE_KEYS = ("base", "base_revision", "adapter_config", "model_config")
+PROVENANCE_KEYS = ("base", "base_revision", "adapter_config", "model_config", "local")
 
 
 def base_metadata(layout: Layout) -> dict[str, str]:

@@ -106,6 +106,7 @@ class Provenance:
 
     MAX_CONFIG_LENGTH: ClassVar[int] = 2**15
     MAX_MODEL_CONFIG_LENGTH: ClassVar[int] = 2**13
+    MAX_SUMMARY_LENGTH: ClassVar[int] = 2**10
 
     base: str = ""
     """Hub name or path of the pretrained model."""
@@ -116,6 +117,10 @@ class Provenance:
     """Identifies the checkpoint from which the trainable weights were loaded."""
     model_config: str = ""
     """The configuration, as JSON, of a transformers model that has no `base` to take it from."""
+    local: str = ""
+    """The comma-separated patterns of the tensors that stay at each site. They are not part of the layout."""
+    labels: str = ""
+    """Describes the classes of a shared classifier head, in their order."""
 
     @property
     def adapter(self) -> dict[str, Any]:
@@ -129,6 +134,9 @@ class Provenance:
     def describe_base(self) -> str:
         revision = f" (revision {self.base_revision})" if self.base_revision else ""
         return f"{self.base}{revision}" if self.base else "the frozen weights of the run's first learner"
+
+    def describe_local(self) -> str:
+        return f"the run's model lacks the tensors that each site keeps to itself ({self.local})"
 
 
 @dataclass(frozen=True)

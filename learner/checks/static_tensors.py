@@ -37,7 +37,7 @@ def _is_watched(entry: Entry, *, is_base: bool) -> bool:
     is_quantized = is_opaque(entry.tensor) or (is_base and not entry.tensor.is_floating_point())
     # BatchNorm's counter changes in every step, but has no effect on a model's predictions.
     is_batch_counter = entry.name.endswith("num_batches_tracked")
-    return not (entry.kind in MERGED_KINDS or is_quantized or is_batch_counter)
+    return not (entry.kind in MERGED_KINDS or entry.is_local or is_quantized or is_batch_counter)
 
 
 def _digest(entry: Entry) -> str:

@@ -12,6 +12,7 @@ import torch
 from blake3 import blake3
 from torch import Tensor, nn
 
+from ...common.printable import printable
 from ...common.tensors.digests import base_digest
 from ...common.tensors.fragments import QUANTIZATION_STATE, Provenance
 from .hub_cache import cached_revision
@@ -20,10 +21,16 @@ from .tensors import Entry, is_opaque, is_wrapper, own_paths
 
 SENT_ELEMENTS = 2**18
 """Frozen parameters are sent, smallest first, up to this total. Not in bytes, so that the dtype does not matter."""
+LABELS_SHOWN = 200
+"""Characters of a label map that an error message shows."""
 
 
 def with_base(model: nn.Module, entries: Sequence[Entry], *, send_frozen: bool = False) -> list[Entry]:
-    """Mark the base tensors among `entries`. Returns `entries`, plus one for each module with quantization state."""
+    """Mark the base tensors among `entries`, and return the entries of the run's layout.
+
+    Those are the ones that are not local, plus one for each module with quantization state.
+    """
+    entries = [entry for entry in entries if not entry.is_local]
     untrained = [entry for entry in entries if entry.kind != "trainable"]
     counts = Counter(entry.tensor.numel() for entry in untrained if entry.kind == "frozen")
     sizes = sorted(counts)
@@ -126,6 +133,24 @@ def provenance_of(model: nn.Module, base: str | None, weights_id: str) -> Proven
         weights_id=weights_id,
         model_config="" if name or base else _model_config(model),
     )
+
+
+def describe_labels(model: nn.Module, entries: Sequence[Entry]) -> str:
+    """Describe the `id2label` of a transformers classifier; '' if it has default names, or its head is local."""
+    maps = (getattr(vars(module).get("config"), "id2label", None) for module in model.modules())
+    id2label: Mapping[Any, Any] = next((each for each in maps if isinstance(each, Mapping)), {})
+    names = [str(id2label[key]) for key in sorted(id2label, key=lambda key: (len(str(key)), str(key)))]
+    has_default_names = all(name.startswith("LABEL_") for name in names)
+    sizes = (len(names), len(names) + 1)  # a detector has one more output, for "no object"
+    heads = [
+        each for each in entries if each.kind == "trainable" and each.tensor.ndim > 1 and len(each.tensor) in sizes
+    ]
+    if has_default_names or (heads and heads[-1].is_local):
+        return ""
+    text = ", ".join(names)
+    if len(text) <= LABELS_SHOWN and text.isprintable():
+        return text
+    return f"{printable(text[:LABELS_SHOWN])[:LABELS_SHOWN]}... [checksum {blake3(ascii(names).encode()).hexdigest(4)}]"
 
 
 def _model_config(model: nn.Module) -> str:

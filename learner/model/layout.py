@@ -25,9 +25,11 @@ from ...common.tensors.fragments import (
 )
 from .base import hash_base, with_base
 from .buffers import buffers_to_average, can_average
+from .local_tensors import mark_local
 from .optimizer_groups import Optimizers, as_list, check_groups
 from .shards import in_mesh
 from .tensors import Entry, entries_of, is_opaque, is_wrapper, own_part
+from .training_state import unwrapped
 
 Masters = Mapping[str, Tensor] | None
 Merge = Mapping[str, MergeKind] | None
@@ -38,6 +40,7 @@ def inventory(
     optimizer: Optimizers = None,
     masters: Masters = None,
     merge: Merge = None,
+    local: Sequence[str] = (),
 ) -> list[Entry]:
     """List each parameter and persistent buffer of `model` once, in the model's order, parameters first.
 
@@ -47,16 +50,18 @@ def inventory(
         masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
         merge: Maps a name to a merge method, in place of the one that `merge_methods` chooses. A buffer
             that is named with "mean" is averaged, in addition to those that `buffers_to_average` chooses.
+        local: Name patterns of the entries to mark as `is_local`.
 
     Raises:
         SettingError: An argument or a tensor is invalid. The message names the first invalid tensor.
     """
-    _check_sharding(model)
+    _check_sharding(model, optimizer)
     entries = entries_of(model)
     _check_tensors(entries)
+    mark_local(entries, local)
     by_name = {name: entry for entry in entries for name in entry.names}
     by_name |= {name: entry for entry in entries for name in entry.given_names}
-    averaged = buffers_to_average(entries)
+    averaged = buffers_to_average([entry for entry in entries if not entry.is_local])
     for name, kind in (merge or {}).items():
         if kind not in get_args(MergeKind):
             raise SettingError(f"merge of {name} must be one of {', '.join(get_args(MergeKind))}, not {kind!r}")
@@ -93,8 +98,16 @@ def layout_of(
     return Layout(tuple(entry.spec() for entry in entries))
 
 
-def _check_sharding(model: nn.Module) -> None:
-    """Reject FSDP1, whose flat shards do not record which part of which tensor they hold."""
+def _check_sharding(model: nn.Module, optimizer: Optimizers) -> None:
+    """Reject DeepSpeed ZeRO and FSDP1, whose flat shards do not record which part of which tensor they hold."""
+    has_zero_optimizer = any(type(unwrapped(each)).__name__.startswith("DeepSpeedZero") for each in as_list(optimizer))
+    if has_zero_optimizer or any(hasattr(parameter, "ds_id") for parameter in model.parameters()):
+        raise SettingError(
+            "DeepSpeed ZeRO is not supported, because it trains its own flat copies of the weights. Remove the "
+            "DeepSpeed configuration to use DDP. If the model then does not fit, use FSDP2: with a Hugging Face "
+            """Trainer, --fsdp full_shard --fsdp_config '{"version": 2}'; with accelerate, fsdp_version: 2; with """
+            "Lightning, ModelParallelStrategy"
+        )
     fsdp: Any = sys.modules.get("torch.distributed.fsdp")  # if nothing has imported it, the model uses none of it
     if in_mesh() and fsdp and any(isinstance(module, fsdp.FullyShardedDataParallel) for module in model.modules()):
         raise SettingError(

@@ -81,8 +81,9 @@ class LocalModel:
         self.all_entries = inventory(model, masters=masters)
         """Trained and static tensors, in the model's order."""
         self._entries = {entry.name: entry for entry in self.all_entries}
-        averaged = {spec.name for spec in plan.layout.averaged}
-        for entry in self.all_entries:  # the plan also reflects join(merge=...) and quantized layers
+        averaged, shared = {spec.name for spec in plan.layout.averaged}, {spec.name for spec in plan.layout.tensors}
+        for entry in self.all_entries:  # the plan also reflects join(merge=..., local=...) and quantized layers
+            entry.is_local = entry.name not in shared
             if entry.kind in ("buffer", "averaged"):
                 entry.kind = "averaged" if entry.name in averaged else "buffer"
         self._made_in_inference = any(entry.tensor.is_inference() for entry in self.all_entries)
@@ -223,6 +224,21 @@ class LocalModel:
             with self._writable():
                 tensor.copy_(values)
         return replaced
+
+    # --- local tensors -----------------------------------------------------------------------------------------------
+    def local_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors that stay at this site, or their masters, by name. They are not copied."""
+        self.find_buffers()
+        return {entry.name: entry.source.detach() for entry in self.all_entries if entry.is_local}
+
+    @torch.no_grad()
+    def load_local(self, tensors: Mapping[str, Tensor]) -> None:
+        """Write a result of `local_tensors` into the model."""
+        self.find_buffers()
+        with self._writable():
+            for name, values in tensors.items():
+                self._entries[name].source.copy_(values)
+                self._entries[name].tensor.copy_(values)
 
     # --- the whole model ---------------------------------------------------------------------------------------------
     @outside_inference_mode

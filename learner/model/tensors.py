@@ -25,8 +25,28 @@ WRAPPERS = (
     ("torch.nn.parallel.data_parallel", "DataParallel", "module"),
     ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel", "_fsdp_wrapped_module"),
     ("torch.distributed.algorithms._checkpoint.checkpoint_wrapper", "ActivationWrapper", "_checkpoint_wrapped_module"),
+    (__name__, "WithParameters", "model"),
 )
 """Wrapper modules: where the class is defined, its name, and the attribute that holds the wrapped module."""
+
+
+class WithParameters(nn.Module):
+    """A model, whose tensors keep their names, together with more parameters. Neither is modified.
+
+    Args:
+        model: The model.
+        parameters: The parameters by their dotted names, which must not start with "model".
+    """
+
+    def __init__(self, model: nn.Module, parameters: Mapping[str, nn.Parameter]) -> None:
+        super().__init__()
+        self.model = model
+        for name, parameter in parameters.items():
+            *path, attribute = name.split(".")
+            owner: nn.Module = self
+            for part in path:
+                owner = owner._modules.setdefault(part, nn.Module())  # type: ignore[assignment]  # noqa: SLF001
+            owner.register_parameter(attribute, parameter)
 
 
 @dataclass
@@ -47,6 +67,8 @@ class Entry:
     is_base: bool = False
     """Whether the run compares the tensor by `digest` instead of sending it (see base.py)."""
     digest: BaseDigest | None = None
+    is_local: bool = False
+    """Whether the tensor stays at this site, and is therefore not part of the run's layout (see local_tensors.py)."""
 
     @property
     def name(self) -> str:

@@ -328,7 +328,13 @@ def _adapter_difference(task: TaskSettings | None, hello: Hello) -> str:
 def model_difference(layout: Layout, hello: Hello) -> str:
     """Why the model in `hello` cannot join a run with `layout`; '' if it can."""
     if hello.fingerprint != layout.fingerprint:
-        return f"your model differs from the run's: {layout.difference(layout_of(hello))}; build the same model"
+        return _layout_difference(layout, layout_of(hello))
+    labels = layout.provenance.labels
+    if labels and hello.labels and labels != hello.labels:
+        return (
+            f"your classifier's labels ({hello.labels}) differ from the run's ({labels}), so merging would mix up the "
+            f"classes; use the same id2label at all sites, or {_keep_local(layout.trainable[-1].name)}"
+        )
     ours, theirs = layout.provenance.adapter, Provenance(adapter_config=hello.adapter_config).adapter
     for option in ("lora_alpha", "use_rslora", "alpha_pattern"):  # they scale the adapter, but change no shape
         if ours and theirs and (ours.get(option) or None) != (theirs.get(option) or None):
@@ -340,6 +346,27 @@ def model_difference(layout: Layout, hello: Hello) -> str:
             "join() and so receive the first learner's frozen weights (unless they are quantized)"
         )
     return ""
+
+
+def _layout_difference(layout: Layout, other: Layout) -> str:
+    ours, theirs = layout.provenance.local, other.provenance.local
+    if ours != theirs:
+        return (
+            f"the run keeps {ours or 'nothing'} local, but this learner keeps {theirs or 'nothing'} local; pass the "
+            "same patterns to all learners"
+        )
+    message = f"your model differs from the run's: {layout.difference(other)}; build the same model"
+    shapes = {spec.name: spec.shape for spec in other.tensors}
+    reshaped = [spec.name for spec in layout.tensors if shapes.get(spec.name, spec.shape) != spec.shape]
+    is_one_layer = len({name.rpartition(".")[0] for name in reshaped}) == 1  # most likely a head
+    return f"{message}, or {_keep_local(reshaped[0])}" if is_one_layer else message
+
+
+def _keep_local(tensor: str) -> str:
+    """Return the advice to keep the layer of `tensor` at each site."""
+    layer = tensor.rpartition(".")[0].partition(".original_module")[0].partition(".modules_to_save")[0]  # peft's copies
+    pattern = f"{layer}.*" if layer else tensor
+    return f"to give each site its own layer, start a new run with local=['{pattern}'] or --local '{pattern}'"
 
 
 def _admit(hello: Hello, members: Membership, now: float, welcome: Verdict) -> Reply:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from statistics import median_low
-from typing import Any
+from dataclasses import dataclass, field
+from statistics import fmean, median_low
+from typing import Any, NamedTuple
 
-from ..rounds.membership import Member
+from ..rounds.membership import PRIVATE_SITE, Member
 from ..rounds.types import Contribution
 
 SHARE_CYCLES = 2
@@ -17,7 +17,18 @@ MIN_DELTAS = 8
 """Clipping is judged over a learner's deltas of one cycle, but over at least this many."""
 HEAVY_CLIP = 2 / 3
 """A learner is named if most of its deltas are shortened to less than this. Unequal batches cause milder clipping."""
+FIRST_LOSSES, RECENT_LOSSES = 3, 60
+"""A site's progress is the fall from the mean of its first losses to that of its latest third, up to this many."""
 _DIVERGED = "{} has diverged and left the run; check its learning rate and its data"
+
+
+class _Trend(NamedTuple):
+    first: float
+    recent: float
+
+    def lags_behind(self, other: _Trend) -> bool:
+        """Whether this loss has not even halved and is over twice the other one, which has halved."""
+        return self.recent > max(self.first / 2, 2 * other.recent) and other.recent < other.first / 2
 
 
 @dataclass
@@ -26,6 +37,21 @@ class _Record:
 
     incarnation: int
     clips: deque[float]
+    first_losses: list[float] = field(default_factory=list)
+    later_losses: deque[float] = field(default_factory=lambda: deque(maxlen=3 * RECENT_LOSSES))
+
+    def add_loss(self, loss: float) -> None:
+        losses = self.first_losses if len(self.first_losses) < FIRST_LOSSES else self.later_losses
+        if not losses or loss != losses[-1]:  # heartbeats repeat the latest loss
+            losses.append(loss)
+
+    @property
+    def trend(self) -> _Trend | None:
+        """None until there are enough losses, or if they are not positive, as with a policy gradient."""
+        count = max(FIRST_LOSSES, len(self.later_losses) // 3)
+        if len(self.later_losses) < count or min(*self.first_losses, *self.later_losses) < 0:
+            return None
+        return _Trend(fmean(self.first_losses), fmean(list(self.later_losses)[-count:]))
 
     def warning(self, name: str, clip_ratio: float) -> str:
         """Return what is wrong with this learner and what to do, or ''."""
@@ -75,16 +101,34 @@ class OutlierMonitor:
             if member.state != "live" or member.is_idle:
                 continue
             record, losses = self._record(*member.who), high_losses.get(member.name)
+            if member.loss is not None and member.site.startswith(PRIVATE_SITE):
+                record.add_loss(member.loss)
             if losses:
                 warning = _loss_warning(member, *losses, is_supervised=is_supervised)
             else:
-                warning = record.warning(member.name, self._clip_ratio)
+                warning = self._site_warning(member.name) or record.warning(member.name, self._clip_ratio)
             if warning:
                 self.warnings[member.name] = warning
                 self._diverged.discard(member.name)
             elif record.is_sound:
                 self.warnings.pop(member.name, None)
                 self._diverged.discard(member.name)
+
+    def _site_warning(self, name: str) -> str:
+        """Return a warning if the model serves the heaviest private site, but not this much lighter one; or ''."""
+        own = self._records[name].trend
+        if own is None or name not in self.shares:
+            return ""
+        heaviest = max(self.shares, key=self.shares.__getitem__)
+        other = self._records[heaviest].trend if heaviest in self._records else None
+        is_outweighed = 2 * self.shares[name] < self.shares[heaviest]
+        if other is None or not (is_outweighed and own.lags_behind(other)):
+            return ""
+        return (
+            f"the global model may not serve {name}, which has {self.shares[name]:.0%} of the weight: its training "
+            f"loss is {own.recent:.3g}, while that of {heaviest} has fallen to {other.recent:.3g}. To weigh all sites "
+            """equally, start a new run with dataset_size=1 at each (--join-options '{"dataset_size": 1}')"""
+        )
 
     def record_divergence(self, name: str) -> None:
         """Name a learner that has left because its loss was not finite. It may have sent no delta to judge it by."""

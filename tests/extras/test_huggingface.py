@@ -74,13 +74,15 @@ def trainer(folder: Path, *callbacks: Any, dataset: Any = None, model: Any = Non
         "logging_steps": 1,
     }
     args = transformers.TrainingArguments(output_dir=str(folder), **(rows | more))
-    return transformers.Trainer(
+    made = transformers.Trainer(
         model or gpt2(),
         args,
         train_dataset=dataset or Rows(),
         eval_dataset=[next(iter(Rows()))],
         callbacks=[*callbacks],
     )
+    decoupled_diloco.attach(made)
+    return made
 
 
 def train_by_hand(address: str, rounds: Lockstep, *, bf16: bool) -> Any:

@@ -22,8 +22,7 @@ pytestmark = [pytest.mark.extras, pytest.mark.timeout(900)]
 
 SETUP = """
 import time, torch, transformers
-from decoupled_diloco import join
-from decoupled_diloco.adapters.huggingface import DilocoCallback
+from decoupled_diloco import attach, join
 
 class Model(torch.nn.Linear):
     def forward(self, input_ids):
@@ -43,8 +42,8 @@ rows = [{"input_ids": row} for row in torch.randn(64, 4)]
 """
 JOIN = "session = join(Model(4, 1), None, join_timeout_seconds=180)\n"
 TRAINER = """
-callback = DilocoCallback()
-trainer = transformers.Trainer(Model(4, 1), arguments, train_dataset=rows, callbacks=[callback])
+trainer = transformers.Trainer(Model(4, 1), arguments, train_dataset=rows)
+callback = attach(trainer)
 trainer.train()
 """
 LIGHTNING = """

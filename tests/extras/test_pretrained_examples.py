@@ -26,8 +26,7 @@ def test_an_example_learns_and_ends_with_the_run_s_model(
 ) -> None:
     script = EXAMPLES / f"{example}.py"
     imported, added = (line for line in script.read_text("utf-8").splitlines() if "diloco" in line.lower())
-    assert imported.endswith(" import DilocoCallback")
-    assert added.strip() == "callbacks=[DilocoCallback()],"
+    assert (imported, added) == ("import decoupled_diloco", "decoupled_diloco.attach(trainer)")
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "argv", [str(script), *write_data(example)])

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 import transformers
-from decoupled_diloco.adapters.huggingface import DilocoCallback
+from decoupled_diloco import attach
 from decoupled_diloco.common.run.folder import RunFolder
 from syncer_run import syncer_run
 
@@ -34,9 +34,9 @@ def test_only_a_known_loss_is_judged(tmp_path: Path, trainer: Any, should_fall: 
         str(tmp_path / "out"), max_steps=6, eval_strategy="steps", eval_steps=2, report_to="none", use_cpu=True
     )
     with syncer_run(tmp_path, steps=6) as run:
-        trainer(
-            model, arguments, train_dataset=rows, eval_dataset=rows, callbacks=[DilocoCallback(run.address)]
-        ).train()
+        made = trainer(model, arguments, train_dataset=rows, eval_dataset=rows)
+        attach(made, run.address)
+        made.train()
     summary = RunFolder(tmp_path).summary()
     assert (summary["loss_should_fall"], list(summary["logged"])) == (should_fall, [metric])
 
@@ -58,6 +58,8 @@ def test_the_run_gets_the_loss_although_the_trainer_logs_none(tmp_path: Path, ma
     sizes = {"max_steps": 20, "per_device_train_batch_size": 1, "gradient_accumulation_steps": 2}
     arguments = transformers.TrainingArguments(str(tmp_path / "out"), report_to="none", use_cpu=True, **sizes)
     with syncer_run(tmp_path, steps=20) as run:
-        transformers.Trainer(Constant(), arguments, train_dataset=rows, callbacks=[DilocoCallback(run.address)]).train()
+        trainer = transformers.Trainer(Constant(), arguments, train_dataset=rows)
+        attach(trainer, run.address)
+        trainer.train()
     (learner,) = RunFolder(tmp_path).summary()["learners"]
     assert learner["loss"] == pytest.approx(3, abs=0.16 * masked_rows)

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 import transformers
 from adapted import BATCH, Model, Module, batches, loss, rows
-from decoupled_diloco.adapters import huggingface, lightning
+from decoupled_diloco import attach
+from decoupled_diloco.adapters import lightning
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.run.metrics import LoggedValue, RunMetrics, Status
 from decoupled_diloco.common.run.tensorboard import EventWriter
@@ -102,8 +103,8 @@ def with_huggingface(address: str, model: Model, folder: Path) -> tuple[Path, st
         report_to="tensorboard",
         use_cpu=True,
     )
-    callbacks: Any = [huggingface.DilocoCallback(address, name="a")]
-    trainer = transformers.Trainer(model, arguments, train_dataset=rows(0), eval_dataset=rows(99), callbacks=callbacks)
+    trainer = transformers.Trainer(model, arguments, train_dataset=rows(0), eval_dataset=rows(99))
+    attach(trainer, address, name="a")
     trainer.train()
     return next(folder.rglob("events.out.*")).parent, "train/"
 

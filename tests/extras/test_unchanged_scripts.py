@@ -15,9 +15,11 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import transformers
+from decoupled_diloco import attach
 from decoupled_diloco.adapters import huggingface, lightning
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
+from decoupled_diloco.common.process import outcome
 from decoupled_diloco.learner.session import Session
 from facts import raises_with
 from logged import logged
@@ -107,6 +109,7 @@ class Script:
         )
         for callback in callbacks:
             self.trainer.add_callback(callback)
+        attach(self.trainer)
         self.trainer.train(resume_from_checkpoint=resume)
 
     def _with_lightning(self, optimizer: Any, callbacks: list[Any], resume: Any, more: dict[str, Any]) -> None:
@@ -246,7 +249,8 @@ def test_a_stopped_trainer_can_leave_without_ending_the_run(run: SyncerRun, libr
 
 
 def test_a_second_training_under_up_is_refused(run: SyncerRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decoupled_diloco.adapters.training._finished_brokers", set())
+    Path("outcomes").mkdir()
+    monkeypatch.setenv(outcome.VARIABLE, "outcomes")
     monkeypatch.setenv("DILOCO_COPY", "1")
     monkeypatch.setenv("DILOCO_BROKER", run.address)
     Script("huggingface", run.address).train(max_steps=12)

@@ -15,7 +15,7 @@ import torch
 import transformers
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
-from decoupled_diloco.adapters import huggingface, lightning
+from decoupled_diloco.adapters import lightning
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
 
@@ -75,10 +75,9 @@ def with_huggingface(
             torch_compile=compiles,
             torch_compile_backend="eager" if compiles else None,
         )
-        callbacks: Any = [huggingface.DilocoCallback(address, **options)]
-        transformers.Trainer(
-            model, arguments, train_dataset=data or rows(0), callbacks=callbacks, optimizers=(optimizer, None)
-        ).train()
+        trainer = transformers.Trainer(model, arguments, train_dataset=data or rows(0), optimizers=(optimizer, None))
+        decoupled_diloco.attach(trainer, address, **options)
+        trainer.train()
 
 
 class Module(LightningModule):  # type: ignore[misc]

@@ -13,6 +13,7 @@ import lightning.pytorch
 import torch
 import transformers
 from accelerate import Accelerator
+from decoupled_diloco import attach
 from decoupled_diloco.adapters import huggingface
 from decoupled_diloco.adapters import lightning as of_lightning
 from decoupled_diloco.learner.session import Session
@@ -53,6 +54,7 @@ def with_trainer(folder: str, address: str, rounds: Lockstep | None, group: Any 
     trainer = transformers.Trainer(
         transformers.GPT2LMHeadModel(config), arguments, train_dataset=rows, callbacks=[joined, BeforeSteps()]
     )
+    attach(trainer)
     if group is not None:  # the ranks are separate learners
         trainer.accelerator.prepare_model = lambda model, **_: model
     trainer.train()

@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 import transformers
+from decoupled_diloco import attach
 from decoupled_diloco.adapters import huggingface, lightning
 from diloco_lab.benchmarks.processes import Processes
 from lightning.pytorch import LightningModule, Trainer
@@ -109,7 +110,9 @@ def with_trainer(address: str, steps: int) -> Blocks:
         use_cpu=True,
         disable_tqdm=True,
     )
-    transformers.Trainer(model(), arguments, train_dataset=rows(), callbacks=[callback]).train()
+    trainer = transformers.Trainer(model(), arguments, train_dataset=rows(), callbacks=[callback])
+    attach(trainer)
+    trainer.train()
     return callback.blocks
 
 

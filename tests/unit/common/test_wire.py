@@ -133,6 +133,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "base_revision": text(64),
     "adapter_config": text(1024),
     "model_config": text(64),
+    "local": text(64),
+    "labels": text(64),
     "weights_id": text(64),
     "static_dtypes": text(64),
     "static_digest": text(16),

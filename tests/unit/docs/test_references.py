@@ -29,7 +29,7 @@ SOURCES = [
 CODE = [path for path in SOURCES if "tests" not in path.relative_to(ROOT).parts]
 PROSE = re.compile(r'"""(?:.|\n)*?"""|#.*')
 FILES = {path.name for path in [*PAGES, *SOURCES, *(ROOT / "compose").iterdir(), *(ROOT / "deploy").rglob("*")]}
-MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py"}
+MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py", "my-config.yaml"}
 OTHERS_OPTIONS = {
     "--set",
     "--standalone",
@@ -180,7 +180,7 @@ def test_excerpts_match_the_examples() -> None:
         for source, block in re.findall(r"(?:From \S+\((\S+)\):\n\n)?```python\n(.*?)```", prose(page), re.DOTALL):
             if source and block not in (page.parent / source).read_text("utf-8"):
                 yield f"the excerpt differs from {source}"
-            elif not source and re.search(r"diloco\.join\(|DilocoCallback\(", block):
+            elif not source and re.search(r"diloco\.(join|attach)\(", block):
                 yield "a script that joins a run must be quoted from an example"
 
     assert stale(drifted) == []

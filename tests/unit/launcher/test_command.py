@@ -77,7 +77,7 @@ def test_gpus_are_divided_evenly_or_shared(gpus: str, expected: str) -> None:
     ("script", "kind", "facts", "starts"),
     [
         ("exit 1", SettingError, ["learner-1", "exit code 1", "joined"], 1),
-        ("exit 0", SettingError, ["learner-1", "DilocoCallback"], 1),
+        ("exit 0", SettingError, ["learner-1", "attach(trainer)"], 1),
         (syncer_logs("joined") + "exit 1", DilocoError, ["learner-1", "exit code 1", "--resume runs/a"], 3),
         (syncer_logs("joined") + "exit 7", DilocoError, ["exit code 7"], 1),
         (syncer_logs("joined") + "exit 0", DilocoError, ["session.step()", "session.finish()"], 1),
@@ -131,7 +131,7 @@ def test_a_script_that_does_not_join_gets_a_notice(start: Start, monkeypatch: py
     monkeypatch.setattr("decoupled_diloco.launcher.supervisor.JOIN_NOTICE_SECONDS", 0.01)
     supervisor, _ = start("sleep 600")
     (message,) = wait_for(lambda: supervisor.check_processes(merged=False), "the notice is due")
-    assert_mentions(message, "learner-1", "DilocoCallback")
+    assert_mentions(message, "learner-1", "attach(trainer)")
 
 
 def test_workers_in_other_sessions_die_with_their_launcher(start: Start) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from decoupled_diloco.syncer.protocol.weighting import CLIP_RATIO, Weigher, Weig
 from decoupled_diloco.syncer.rounds.membership import PRIVATE_SITE, SHARED_SITE, Member
 from decoupled_diloco.syncer.rounds.types import Contribution
 from decoupled_diloco.syncer.status.outliers import OutlierMonitor
+from rounds_driver import Worker
 
 TRAINED, BUFFERS = 4, 4
 """The number of trained fragments, and the index of the averaged one."""
@@ -271,3 +273,19 @@ def test_a_spike_names_nobody_and_a_warning_ends_with_its_cause() -> None:
     assert "10" in run.monitor.metrics("c")["outlier_reason"]
     run.cycles(3, 1, 1, 1)
     assert (run.named, run.monitor.warnings) == (["c"], {})
+
+
+@pytest.mark.parametrize(
+    ("sizes", "final_loss", "is_named"),
+    [((900, 100), 1.5, True), ((900, 100), 0.5, False), ((500, 500), 1.5, False)],
+    ids=["outweighed", "learns too", "has equal weight"],
+)
+def test_a_small_site_whose_loss_stays_high_is_named(sizes: tuple[int, int], final_loss: float, is_named: bool) -> None:
+    run = Run(2).with_sizes(*sizes)
+    for cycle in range(30):
+        left = 0.8**cycle
+        for name, loss in (("a", 2 * left), ("b", final_loss + (2 - final_loss) * left)):
+            run.members[name].heartbeat = replace(Worker(name, 1).heartbeat(), loss=loss)
+        run.round(1, 1)
+    assert set(run.monitor.warnings) == ({"b"} if is_named else set())
+    assert all("dataset_size=1" in warning for warning in run.monitor.warnings.values())

@@ -1,0 +1,57 @@
+"""Options for the script in `-- COMMAND`, and the environment through which they reach it."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ..common.config import ATTACH_VARIABLE, JOIN_OPTIONS_VARIABLE, Settings
+from ..common.errors import SettingError
+
+AUTOLOAD = Path(__file__).parents[1] / "adapters" / "autoload"
+"""The folder whose sitecustomize.py makes Trainers join."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScriptOptions(Settings):
+    """How a launched script joins the run. These options override the script's arguments to join() and attach()."""
+
+    attach: bool = True
+    """Make the command's Hugging Face or Lightning Trainer join the run, unless the script does so itself."""
+    private_data: bool = False
+    """Each learner has its own training data, as with shared_data=False. Learners then do not divide the epochs, and
+    are weighted by the sizes of their datasets."""
+    local: str = ""
+    """Comma-separated name patterns of the parameters and buffers that each learner keeps to itself, such as
+    'classifier.*,*.running_*'."""
+    join_options: str = ""
+    """Other arguments of join() or attach() as a JSON object, such as '{"loss_should_fall": true}'."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._arguments()
+
+    def script_environment(self) -> dict[str, str]:
+        """Return the variables to add to the command's environment."""
+        return {
+            # Even with --no-attach, a DilocoCallback needs the hooks to find its Trainer.
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(AUTOLOAD), os.environ.get("PYTHONPATH")])),
+            ATTACH_VARIABLE: "1" if self.attach else "",
+            JOIN_OPTIONS_VARIABLE: json.dumps(self._arguments()),
+        }
+
+    def _arguments(self) -> dict[str, Any]:
+        try:
+            arguments = json.loads(self.join_options or "{}")
+        except ValueError:
+            arguments = None
+        if not isinstance(arguments, dict):
+            raise SettingError("""--join-options must be a JSON object, such as '{"loss_should_fall": true}'""")
+        if self.private_data:
+            arguments["shared_data"] = False
+        if self.local:
+            arguments["local"] = [pattern.strip() for pattern in self.local.split(",")]
+        return arguments

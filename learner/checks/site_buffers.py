@@ -1,0 +1,130 @@
+"""Warns about buffers that describe a site's own data, such as a scaler's mean, but that the run makes equal."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from ...common.log import get_logger
+from ...common.net.messages import Who
+from ...common.printable import first_names
+from ...common.tensors.flat_vectors import views
+from ..model.local_model import LocalModel
+from ..model.tensors import is_opaque, own_part
+from ..state.mailbox import Arrival, Joined
+
+log = get_logger("learner")
+
+MAX_ELEMENTS = 2**16
+"""Larger buffers, such as masks and codebooks, are not compared."""
+WIDE_GAP, WIDE_GAP_ON_SHARED_DATA = 0.1, 0.5
+"""Relative differences that count as wide. On shared data, a smaller one is more likely to come from a random seed."""
+NEGLIGIBLE = 0.1
+"""Differences are relative to at least this magnitude, because values near zero differ widely by chance."""
+WIDE_SHIFT, SHIFTED_MERGES = 0.25, 3
+"""Batch norm statistics differ widely if they are this many standard deviations apart in this many merges in a row."""
+_DIFFER = (
+    "buffers differ widely between this site and the others ({names}), but the run gives all sites the same values, "
+    "which may fit none of them. If they describe each site's own data, start a new run in which all learners pass "
+    "local={patterns} to join() or attach(), or with --local '{option}'"
+)
+
+
+class SiteBufferCheck:
+    """Compares this learner's buffers with the run's, at the join and at later merges. Create it before the join loads
+    the run's model. Only private data is checked after the join, because reading a buffer waits for the device.
+    """
+
+    def __init__(self, who: Who, local_model: LocalModel, joined: Joined, *, shared_data: bool) -> None:
+        self._who, self._local_model = who, local_model
+        self._checks_merges = not shared_data
+        self._wide_gap = WIDE_GAP_ON_SHARED_DATA if shared_data else WIDE_GAP
+        self._shifted = Counter[str]()
+        self._reported: set[str] = set()
+        # On shared data, a late joiner's buffers differ from the run's only because those have been trained.
+        is_comparable = not shared_data or not any(public.version for public in joined.public)
+        self._before_join = {
+            name: values for name, values in self._buffers().items() if is_comparable and _is_set(name, values)
+        }
+
+    def joined(self) -> None:
+        """Call this once the run's model is loaded."""
+        before, self._before_join = self._before_join, {}
+        after = self._buffers() if before else {}
+        self._report([name for name in before if _gap(before[name], after[name]) > self._wide_gap])
+
+    def before_adoption(self, arrivals: Sequence[Arrival]) -> None:
+        """Compare the averaged buffers among `arrivals`, if they are a mean of this learner's and other ones."""
+        for arrival in arrivals if self._checks_merges else ():
+            fragment, public = self._local_model.plan.fragments[arrival.fragment], arrival.public
+            if fragment.is_averaged and len(public.contributors) > 1 and public.part_of(self._who) is not None:
+                names = [span.tensor.name for span in fragment.spans]
+                own = dict(zip(names, map(_on_host, self._local_model.sources(fragment)), strict=True))
+                merged = dict(zip(names, map(_on_host, views(fragment, public.vector)), strict=True))
+                self._report([name for name in names if self._differs(name, own, merged)])
+
+    def _differs(self, name: str, own: Mapping[str, Tensor], merged: Mapping[str, Tensor]) -> bool:
+        variance = name.replace("running_mean", "running_var")
+        if not _is_statistic(name):
+            # The merge removes a constant's difference at once, so there is no second chance to see it.
+            return 0 < own[name].numel() <= MAX_ELEMENTS and _gap(own[name], merged[name]) > self._wide_gap
+        if name == variance or variance not in own:
+            return False  # variances are judged together with their means
+        is_shifted = _shift(own[name], own[variance], merged[name], merged[variance]) > WIDE_SHIFT
+        self._shifted[name] = self._shifted[name] + 1 if is_shifted else 0
+        return self._shifted[name] >= SHIFTED_MERGES
+
+    def _buffers(self) -> dict[str, Tensor]:
+        self._local_model.find_buffers()
+        return {
+            entry.name: _on_host(own_part(entry.tensor))
+            for entry in self._local_model.all_entries
+            if entry.kind in ("buffer", "averaged") and not (entry.is_local or is_opaque(entry.tensor))
+            if entry.tensor.is_floating_point() and 0 < entry.tensor.numel() <= MAX_ELEMENTS
+        }
+
+    def _report(self, names: Sequence[str]) -> None:
+        patterns = sorted({_pattern_for(name) for name in names} - self._reported)
+        if patterns:
+            self._reported.update(patterns)
+            message = _DIFFER.format(names=first_names(names), patterns=patterns, option=",".join(patterns))
+            log.warning("buffers_differ", learner=self._who[0], message=message)
+
+
+def _is_statistic(name: str) -> bool:
+    return name.endswith(("running_mean", "running_var"))
+
+
+def _pattern_for(name: str) -> str:
+    return "*.running_*" if _is_statistic(name) and "." in name else name
+
+
+def _is_set(name: str, values: Tensor) -> bool:
+    """Whether the script has filled this buffer, unlike one that starts at zero or one and changes in training."""
+    return not (_is_statistic(name) or bool((values == 0).all()) or bool((values == 1).all()))
+
+
+def _on_host(tensor: Tensor) -> Tensor:
+    return tensor.to("cpu", copy=True).float().reshape(-1)
+
+
+def _gap(own: Tensor, other: Tensor) -> float:
+    """Return the relative difference of two vectors. They are sorted, so that two random draws look alike."""
+    scale = max(_rms(own), _rms(other), NEGLIGIBLE)
+    return _rms(own.sort().values - other.sort().values) / scale
+
+
+def _shift(mean: Tensor, variance: Tensor, other_mean: Tensor, other_variance: Tensor) -> float:
+    """Return by how much activations change if they are normalized with the other statistics, in units of their spread.
+
+    All arguments have the shape [channels].
+    """
+    deviation, other_deviation = (variance + 1e-5).sqrt(), (other_variance + 1e-5).sqrt()
+    return _rms(torch.hypot(mean - other_mean, deviation - other_deviation) / other_deviation)
+
+
+def _rms(values: Tensor) -> float:
+    return float(values.square().mean().sqrt())

@@ -1,0 +1,121 @@
+"""The session that join(optional=True) returns when there is no run, so that one script serves both uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sized
+from contextlib import contextmanager
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from typing_extensions import Self
+
+from ..common.config import RunSettings
+from ..common.log import get_logger
+from .local_state import STATE_KEYS
+from .mesh.topology import DataSplit
+from .model.optimizer_groups import Optimizers, as_list
+from .sampler import RunSampler
+from .state.timing import Progress
+
+log = get_logger("learner")
+
+_NOT_RESTORED = "without a run, nothing restores the weights that belong to this state, so it is not loaded"
+
+
+class SoloSession:
+    """Has the interface of `Session`, which documents it. It counts steps, and never touches the model.
+
+    Args:
+        optimizer: As for join().
+        steps: The script's length, or 0 for the default length of a run.
+        split: How the script's processes divide the data.
+    """
+
+    name = run = "alone"
+    task = None
+    incarnation = data_seed = 0
+    """A script that adds `data_seed` to its own seed keeps its usual order."""
+    preempted = shares_epochs = False
+    may_stop = is_main_learner = True
+    ramp = 1.0
+    versions: tuple[int, ...] = ()
+
+    def __init__(self, optimizer: Optimizers, steps: int, split: DataSplit) -> None:
+        self.settings = RunSettings(run=self.run, steps=steps or RunSettings.steps)
+        self.data_rank, self.data_world_size = split.rank, split.size
+        self.local_steps = self.tokens = self._checkpoint_step = 0
+        self.finished = self._has_stepped = False
+        self._sees_steps = any(isinstance(each, Optimizer) for each in as_list(optimizer))
+        self._hook = register_optimizer_step_post_hook(self._note_optimizer_step)
+        limit = "" if steps else "; to change that length, pass steps= to join()"
+        message = f"no broker is named, so this script trains without a run, for {self.settings.steps} steps{limit}"
+        log.info("training_alone", message=message)
+
+    def _note_optimizer_step(self, *_: object) -> None:
+        self._has_stepped = True
+
+    def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: Tensor | None = None) -> bool:  # noqa: ARG002
+        self.tokens += int(tokens)
+        self.local_steps += self._has_stepped or not self._sees_steps
+        self._has_stepped = False
+        self.finished |= self.local_steps >= self.settings.steps
+        return not self.finished
+
+    def finish(self) -> bool:
+        self.finished = True
+        return True
+
+    stop_run = finish
+
+    def log(self, metrics: Mapping[str, float | Tensor] | None = None, /, **values: float | Tensor) -> None:
+        """Do nothing, because there is no run to report to."""
+
+    def sampler(self, dataset: Sized, *, split_ranks: bool = True) -> RunSampler:
+        rank, world_size = (self.data_rank, self.data_world_size) if split_ranks else (0, 1)
+        return RunSampler(len(dataset), None, run_seed=0, own_seed=self.data_seed, rank=rank, world_size=world_size)
+
+    def learning_rate(self, schedule: Callable[[float], float]) -> float:
+        return schedule(self.progress.fraction)
+
+    @property
+    def progress(self) -> Progress:
+        return Progress(self.local_steps, self.settings.steps)
+
+    @property
+    def total_steps(self) -> int:
+        return self.local_steps
+
+    @property
+    def run_metrics(self) -> dict[str, float]:
+        return {"diloco/step": self.local_steps, "diloco/merges": 0, "diloco/tokens": self.tokens}
+
+    def should_checkpoint(self) -> bool:
+        every = self.settings.checkpoint_every
+        is_due = self.local_steps // every > self._checkpoint_step // every
+        self._checkpoint_step = self.local_steps
+        return is_due
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict.fromkeys(STATE_KEYS, 0) | {"run": self.run}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> bool:  # noqa: ARG002
+        log.warning("state_ignored", message=_NOT_RESTORED)
+        return False
+
+    @contextmanager
+    def global_weights(self) -> Iterator[tuple[int, ...]]:
+        yield self.versions
+
+    def close(self) -> None:
+        self._hook.remove()
+
+    def abort(self, error: BaseException | None = None) -> None:  # noqa: ARG002
+        self.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,68 @@
+"""What a launched command inherits: the import hook, and the options for join()."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+from decoupled_diloco import SettingError, join
+from decoupled_diloco.common.process import outcome
+from decoupled_diloco.launcher.script_options import ScriptOptions
+from facts import assert_mentions, raises_with
+from torch import nn
+
+
+def run(python: str | Path, code: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    environment = os.environ | ScriptOptions().script_environment() | variables
+    return subprocess.run([python, "-c", code], env=environment, capture_output=True, text=True, check=False)
+
+
+def test_the_hook_is_light_and_runs_the_user_s_sitecustomize(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text("ANSWER = 42")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    loaded = "*(name in sys.modules for name in ('decoupled_diloco.adapters.auto_attach', 'torch', 'zmq'))"
+    result = run(sys.executable, f"import sys, sitecustomize; print(sitecustomize.ANSWER, {loaded})")
+    assert (result.stdout, result.stderr) == ("42 True False False\n", "")
+
+
+def test_an_environment_without_the_package_fails_only_if_it_trains(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    monkeypatch.chdir(tmp_path)
+    venv.create(tmp_path / "bare", symlinks=True)
+    python, outcomes = tmp_path / "bare" / "bin" / "python", tmp_path / "outcomes"
+    for folder in (outcomes, tmp_path / "transformers"):
+        folder.mkdir()
+    (tmp_path / "transformers" / "trainer.py").write_text("class Trainer:\n    def train(self): pass")
+    imports = "from transformers.trainer import Trainer"
+    helper = run(python, imports)
+    assert (helper.returncode, helper.stderr) == (0, "")
+
+    trainer = run(python, f"{imports}; Trainer().train()", **{outcome.VARIABLE: str(outcomes)})
+    result = outcome.conclude(trainer.returncode, outcome.recorded(outcomes), None)
+    assert result.exit_code == SettingError.exit_code
+    assert_mentions(result.message, str(python), "install")
+    no_attach = ScriptOptions(attach=False).script_environment()
+    assert run(python, f"{imports}; Trainer().train()", **no_attach).returncode == 0
+
+
+@pytest.mark.parametrize("text", ["shared_data=false", "[]"])
+def test_join_options_must_be_an_object(text: str) -> None:
+    with raises_with(SettingError, "--join-options", "JSON"):
+        ScriptOptions(join_options=text)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [(ScriptOptions(local="bias, head"), "'head'"), (ScriptOptions(join_options='{"shared": 0}'), "shared_data")],
+)
+def test_the_options_reach_join(options: ScriptOptions, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in options.script_environment().items():
+        monkeypatch.setenv(name, value)
+    with raises_with(SettingError, words):
+        join("tcp://127.0.0.1:9", nn.Linear(4, 1), None, local=["bias"])
