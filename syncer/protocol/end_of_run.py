@@ -130,7 +130,7 @@ def describe_missing_work(rounds: Rounds) -> str:
     for member in (*rounds.members.live(), *silent):
         if member.is_excluded:
             continue  # the model is better without its work, and it is reported as an outlier
-        missed = [p for p in range(P) if p in rounds.ending.unmet or member.who not in rounds.accounts.contributors[p]]
+        missed = [p for p in range(P) if _has_missed_last_round(rounds, member.who, p)]
         tokens[member.name] = rounds.accounts.ledger.unmerged(member.who, missed)
     total, reported = sum(tokens.values()), rounds.accounts.ledger.total().reported
     parts = []
@@ -147,3 +147,14 @@ def describe_missing_work(rounds: Rounds) -> str:
     cause = f"{first_names([member.name for member in silent])} did not answer in time; " if silent else ""
     remedy = f"to train further, resume the run with --steps above {rounds.settings.steps}"
     return f"the final model lacks work: {', and '.join(parts)}; {cause}{remedy}"
+
+
+def _has_missed_last_round(rounds: Rounds, who: Who, fragment: int) -> bool:
+    """Whether a learner's last work on a fragment is missing because of the way in which the run ended.
+
+    A learner that was late for the round before, and has not stepped since, had nothing to send. That work is counted
+    as lost, like that of any other round.
+    """
+    if fragment in rounds.ending.unmet:
+        return True
+    return who not in rounds.accounts.contributors[fragment] and who not in rounds.ending.done.get(fragment, ())

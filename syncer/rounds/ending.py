@@ -11,6 +11,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Literal
 
+from ...common.net.messages import Who
 from .membership import Member, Membership
 
 DRAIN_SECONDS, DRAIN_ATTEMPTS = 30.0, 4
@@ -35,6 +36,8 @@ class Ending:
     """Whether some of the last rounds have yet to open, because a heartbeat cannot list more calls."""
     unmet: set[int] = field(default_factory=set)
     """Fragments whose last round was abandoned below the quorum."""
+    done: dict[int, set[Who]] = field(default_factory=dict)
+    """For each fragment, the learners that had no work left to send when its last round ended. It is not saved."""
     is_stopping: bool = False
     is_overdue: bool = False
     """Whether a stopping syncer has waited long enough for answers."""

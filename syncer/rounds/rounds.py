@@ -303,6 +303,9 @@ class Rounds:
                 self.accounts.final.add(call.fragment)
                 if decision.is_unmet:
                     self.ending.unmet.add(call.fragment)
+            if call.drains and isinstance(decision, Abandoned | ClosedRound):
+                done = {member.who for member in self.members.awaited() if member.is_done_with(call.fragment)}
+                self.ending.done[call.fragment] = done
             yield decision
 
     def _opens_at(self, now: float) -> float:

@@ -6,6 +6,7 @@ import json
 from dataclasses import replace
 
 import pytest
+from decoupled_diloco.syncer.protocol.end_of_run import describe_missing_work
 from decoupled_diloco.syncer.rounds import ending, open_rounds
 from decoupled_diloco.syncer.rounds.ledger import FORGOTTEN
 from decoupled_diloco.syncer.rounds.membership import REMEMBERED
@@ -215,3 +216,23 @@ def test_the_first_round_after_a_restart_waits_briefly_for_a_stalled_learner(ans
         assert h.answer(stalled, 0) == ""
     h.tick(0.0 if answers else 2.0)
     assert len(h.merges[0].answers) == 1 + answers
+
+
+@pytest.mark.parametrize("is_idle", [True, False], ids=["it has nothing left to send", "it does not answer"])
+def test_only_work_that_misses_a_last_round_is_reported_as_missing(is_idle: bool) -> None:
+    h = driven(2, steps=4)
+    punctual, late = h.workers.values()
+    for _ in range(60):
+        h.tick(1.0)
+        if h.rounds.is_running:
+            h.step(punctual)
+            h.step(late)
+        else:
+            h.adopt_all()
+            h.step(punctual)
+            h.rounds.heartbeat(replace(late.heartbeat(), remaining=() if is_idle else tuple(range(P))), h.now)
+            for p in list(h.rounds.open.calls):
+                h.answer(punctual, p)
+    assert h.rounds.ending.state == "drained"
+    assert h.rounds.accounts.ledger.account(late.name).merged == 0
+    assert (f"tokens of {late.name}" in describe_missing_work(h.rounds)) != is_idle
