@@ -816,6 +816,7 @@ class Session:
             try:
                 if self.finished:
                     reason = "finished"
+                    self._sharing.repeat_warnings()
                 elif reason == "left":
                     afterwards.enter_context(self._local_weights())
                     upload_deadline = self._boundaries.offer_unmerged_work(now)

@@ -27,7 +27,7 @@ _MISCOUNTED = (
 
 
 class SharingCheck:
-    """Logs each warning once.
+    """Logs each warning when it first applies, and again at the end.
 
     Attributes:
         uses_sampler: Whether the script has a sampler that draws the leased rows.
@@ -39,6 +39,7 @@ class SharingCheck:
         self.rate_set_at = 0
         self._learner = learner
         self._checks_count = self._checks_script = is_first_rank
+        self._warnings: list[str] = []
 
     def check(self, rows: RowQueue, steps: int) -> None:
         """Call this after each step. `steps` is the number that this learner has taken."""
@@ -47,15 +48,23 @@ class SharingCheck:
             return
         if self._checks_count and rows.is_miscounted:
             self._checks_count = False
-            message = _MISCOUNTED.format(assignment.job.batch(rows.epochs_per_step))
-            log.warning("rows_miscounted", learner=self._learner, message=message)
+            self._warn("rows_miscounted", _MISCOUNTED.format(assignment.job.batch(rows.epochs_per_step)))
         is_alone = assignment.speedup <= 1
         if not self._checks_script or is_alone or steps <= STALE_STEPS:
             return
         self._checks_script = False
         if steps - self.rate_set_at > STALE_STEPS:
-            log.warning("lr_not_scaled", learner=self._learner, message=_NOT_SCALED.format(assignment.job.steps))
+            self._warn("lr_not_scaled", _NOT_SCALED.format(assignment.job.steps))
         if not self.uses_sampler:
             # A script that declares no dataset may have no rows to miss: it may draw random windows of a text.
             report = log.warning if assignment.job.rows else log.info
             report("rows_not_shared", learner=self._learner, message=_NOT_SHARED)
+
+    def repeat_warnings(self) -> None:
+        """Repeat the warnings that affect the final model. Hours of output may have followed them."""
+        for message in self._warnings:
+            log.warning("finished_with_warning", learner=self._learner, message=message)
+
+    def _warn(self, event: str, message: str) -> None:
+        self._warnings.append(message)
+        log.warning(event, learner=self._learner, message=message)

@@ -269,6 +269,7 @@ def test_too_many_steps_are_reported_even_if_epochs_are_short(
     with logged(tmp_path) as events:
         script.run.finish()
     assert len(events("rows_miscounted")) == warnings
+    assert sum("steps_per_epoch" in each["message"] for each in events("finished_with_warning")) == warnings
 
 
 @pytest.mark.parametrize(("rows", "drop_last"), [(7, True), (403, True), (403, False)])
