@@ -15,7 +15,7 @@ from typing import Any
 
 from wrapt import register_post_import_hook, wrap_function_wrapper
 
-from ..common.config import ATTACH_VARIABLE
+from ..common.config import variable
 from ..common.process import outcome
 
 
@@ -45,7 +45,7 @@ def _fit(fit: Callable[..., Any], trainer: Any, args: tuple[Any, ...], kwargs: d
 @outcome.records_errors
 def _callback_for(trainer: Any, library: str) -> Any:
     """Return the trainer's DilocoCallback, after attaching one unless the script takes care of that."""
-    is_automatic = not _script_uses_our_api() and bool(os.environ.get(ATTACH_VARIABLE))
+    is_automatic = not _script_uses_our_api() and bool(os.environ.get(variable("broker")))
     adapter = import_module(f"..{library}", __name__)
     if is_automatic and adapter.callback_of(trainer) is None:
         from ..common.log import get_logger  # noqa: PLC0415 - most processes never get here
@@ -54,7 +54,7 @@ def _callback_for(trainer: Any, library: str) -> Any:
 
         open_sessions.has_automatic_trainer = True
         if os.environ.get("RANK", "0") == "0":
-            message = f"this {type(trainer).__name__} joins the run automatically; --no-attach turns that off"
+            message = f"this {type(trainer).__name__} joins the run automatically"
             get_logger("learner").info("trainer_attached", message=message)
         attach(trainer)
     return adapter.callback_of(trainer)

@@ -24,6 +24,7 @@ import click
 from ..common.config import (
     DASHBOARD_PORT,
     LAB_ONLY,
+    SYNCER_ONLY,
     BrokerConfig,
     LearnerConfig,
     RunSettings,
@@ -107,7 +108,7 @@ def _open_log(context: click.Context, process: str, config: Any, **more: Any) ->
 
 @group.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", metavar="[-- COMMAND]", nargs=-1)
-@options_of(RunSettings, leave_out=LAB_ONLY, defaults={"run": "date and time", **_LENGTH_DEFAULTS})
+@options_of(RunSettings, leave_out=(*LAB_ONLY, *SYNCER_ONLY), defaults={"run": "date and time", **_LENGTH_DEFAULTS})
 @options_of(TaskSettings)
 @options_of(LocalOptions, leave_out=("model",))
 @options_of(ScriptOptions)
@@ -196,7 +197,13 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 )
 @options_of(LearnerConfig, leave_out=("name", "length"))
 @options_of(LocalOptions, "model")
-@options_of(UpConfig, "data", "device", "save_state")
+@options_of(UpConfig, "data", "device")
+@click.option(
+    "--save-state/--no-save-state",
+    default=True,
+    show_default=True,
+    help="Save the built-in learner's optimizer state and data position, and restore them after a restart.",
+)
 @options_of(ScriptOptions)
 @click.option(
     "--threads", type=click.IntRange(0), default=0, show_default=True, help="Number of CPU threads. 0 = all cores."

@@ -29,7 +29,7 @@ COMMON_OPTIONS = {
 OPTIONS = {
     "Training": """--task --data --init --seed --batch-sequences --sequence-length --inner-lr --inner-optimizer
         --layers --width""",
-    "Your own script": "--attach --private-data --local --join-options",
+    "Your own script": "--private-data --local --join-options",
     "Hugging Face models": """--model --revision --lora --lora-alpha --lora-targets --from-scratch --columns
         --gradient-accumulation --gradient-checkpointing""",
     "Evaluation": "--evaluator --eval-every --eval-data --eval-device --eval-sequences --hold-out",

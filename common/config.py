@@ -60,6 +60,8 @@ DERIVED = ("model_commit", "model_signature", "start_step", "shares_epochs")
 """Settings without an option: they are derived from --model, from --init, or from the first learner's script."""
 LAB_ONLY = ("gamma", "weighting")
 """Settings that are options only in `diloco-lab`. `--preset paper` selects the paper's weighting."""
+SYNCER_ONLY = ("max_lead", "exclude_outliers")
+"""Settings that are options of `diloco syncer`, but not of `diloco up`, where `--preset` selects them."""
 MODEL_SETTINGS = (
     "model",
     "revision",
@@ -141,8 +143,6 @@ COPY_VARIABLE = "DILOCO_COPY"
 """The variable that holds the 1-based index of a copy started by `diloco up -- COMMAND`."""
 FIRST_LEARNER = "learner-1"
 """The first copy, which may end the run and owns the script's output directory."""
-ATTACH_VARIABLE = "DECOUPLED_DILOCO_ATTACH"
-"""The variable that is not empty if the Trainers of a launched command join without a call to attach()."""
 JOIN_OPTIONS_VARIABLE = "DECOUPLED_DILOCO_JOIN_OPTIONS"
 """The variable in which a launcher passes arguments of join() to a script, as a JSON object."""
 

@@ -36,8 +36,6 @@ class UpConfig(LocalOptions, ScriptOptions):
     """Syncer memory budget in GB. State beyond the budget spills to temporary files in the run's folder. 0 = 75% of the
     machine's or container's memory.
     """
-    save_state: bool = True
-    """Save the built-in learners' optimizer state and data position, and restore them after a restart."""
     eval_every: float = setting(15.0, above=0)
     """Seconds between evaluations of the global model on a sample of the validation data."""
     evaluator: bool = True
@@ -111,7 +109,7 @@ class UpConfig(LocalOptions, ScriptOptions):
         """Return the values that settings.json stores for --resume."""
         names = ["learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape", "memory_gb"]
         paths = {"data": self.data, "eval_data": self.eval_data, "init": self.init}
-        names += ["save_state", "metrics_address", "tensorboard", "keep_gb", *ScriptOptions.types()]
+        names += ["metrics_address", "tensorboard", "keep_gb", *ScriptOptions.types()]
         values = {name: getattr(self, name) for name in names}
         return values | {name: None if path is None else _absolute(path) for name, path in paths.items()}
 

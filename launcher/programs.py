@@ -106,8 +106,6 @@ def _built_in_learner(prepared: Prepared, name: str, device: str) -> Program:
     config = prepared.config
     threads = config.threads or max(1, usable_cores() // config.learners)
     options = [*_run_and_inputs(prepared), *_options(name=name, device=device, threads=threads), *_tape(prepared)]
-    if not config.save_state:
-        options.append("--no-save-state")
     return Program(name, Role.LEARNER, _diloco(prepared, name, ["learner", *options], threads=threads))
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..common.config import ATTACH_VARIABLE, JOIN_OPTIONS_VARIABLE, Settings
+from ..common.config import JOIN_OPTIONS_VARIABLE, Settings
 from ..common.errors import SettingError
 
 AUTOLOAD = Path(__file__).parents[1] / "adapters" / "autoload"
@@ -19,8 +19,6 @@ AUTOLOAD = Path(__file__).parents[1] / "adapters" / "autoload"
 class ScriptOptions(Settings):
     """How a launched script joins the run. These options override the script's arguments to join() and attach()."""
 
-    attach: bool = True
-    """Make the command's Hugging Face or Lightning Trainer join the run, unless the script does so itself."""
     private_data: bool = False
     """Each learner has its own training data, as with shared_data=False. Learners then do not divide the epochs, and
     are weighted by the sizes of their datasets."""
@@ -37,9 +35,7 @@ class ScriptOptions(Settings):
     def script_environment(self) -> dict[str, str]:
         """Return the variables to add to the command's environment."""
         return {
-            # Even with --no-attach, a DilocoCallback needs the hooks to find its Trainer.
             "PYTHONPATH": os.pathsep.join(filter(None, [str(AUTOLOAD), os.environ.get("PYTHONPATH")])),
-            ATTACH_VARIABLE: "1" if self.attach else "",
             JOIN_OPTIONS_VARIABLE: json.dumps(self._arguments()),
         }
 

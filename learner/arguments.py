@@ -75,7 +75,8 @@ def check_first_training(address: str | Sequence[str] | None) -> None:
     if is_launchers_run and outcome.command_has_finished():
         raise SettingError(
             "this command has already finished its run; a run covers one call to train() or fit(), so start a "
-            "separate run for each stage or fold. If an earlier Trainer should not have joined, pass --no-attach"
+            "separate run for each stage or fold. If only one Trainer should join, begin the script with "
+            "`from decoupled_diloco import attach`, and call attach() on that Trainer"
         )
 
 

@@ -51,7 +51,7 @@ def install_hooks() -> None:
     try:
         import_module("decoupled_diloco.adapters.auto_attach").install()
     except ImportError as error:
-        if os.environ.get("DECOUPLED_DILOCO_ATTACH"):
+        if os.environ.get("DILOCO_BROKER"):
             sys.meta_path.insert(0, RefuseTraining(error))
 
 

@@ -164,7 +164,7 @@ class OutlierMonitor:
 
 def _loss_warning(member: Member, loss: float, peer_loss: float, *, is_supervised: bool) -> str:
     if member.is_excluded:
-        effect = "it is excluded until its loss recovers (unless a run starts with --no-exclude-outliers), so"
+        effect = "it is excluded until its loss recovers, so"
     elif is_supervised:
         effect = "its deltas are still merged and can ruin the model, so stop it and"
     else:

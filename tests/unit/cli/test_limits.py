@@ -28,6 +28,7 @@ def test_up_has_at_most_40_options_apart_from_those_of_the_recipes() -> None:
         ("watch", "No such command"),
         ("up --mix-alpha 0.5", "No such option"),
         ("up --gamma 0.5", "No such option"),
+        ("up --max-lead 0", "No such option"),
         ("syncer --weighting paper", "No such option"),
         ("up --adopt mix", "Invalid value"),
         ("up --codec-up int2", "Invalid value"),

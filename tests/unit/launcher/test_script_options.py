@@ -43,12 +43,14 @@ def test_an_environment_without_the_package_fails_only_if_it_trains(
     helper = run(python, imports)
     assert (helper.returncode, helper.stderr) == (0, "")
 
-    trainer = run(python, f"{imports}; Trainer().train()", **{outcome.VARIABLE: str(outcomes)})
+    trainer = run(
+        python, f"{imports}; Trainer().train()", **{outcome.VARIABLE: str(outcomes)}, DILOCO_BROKER="tcp://hub:1"
+    )
     result = outcome.conclude(trainer.returncode, outcome.recorded(outcomes), None)
     assert result.exit_code == SettingError.exit_code
     assert_mentions(result.message, str(python), "install")
-    no_attach = ScriptOptions(attach=False).script_environment()
-    assert run(python, f"{imports}; Trainer().train()", **no_attach).returncode == 0
+    alone = run(python, f"{imports}; Trainer().train()")
+    assert alone.returncode == 0
 
 
 @pytest.mark.parametrize("text", ["shared_data=false", "[]"])
