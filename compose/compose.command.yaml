@@ -1,0 +1,22 @@
+# Overlay: each learner runs your own command in your project's folder. A Trainer joins the run automatically.
+#   DILOCO_PROJECT=$PWD/project DILOCO_PACKAGES="trl peft" DILOCO_COMMAND="trl sft --config sft.yaml" \
+#     docker compose -f compose/compose.yaml -f compose/compose.command.yaml up --build
+services:
+  syncer:
+    environment:
+      DILOCO_OWN_MODEL: "true"
+
+  learner:
+    build:
+      args: {EXTRA: "${DILOCO_PACKAGES:-}"}
+    command: learner -- ${DILOCO_COMMAND:?give the command that trains, such as python train.py}
+    working_dir: /project
+    environment:
+      DILOCO_JOIN_OPTIONS:
+      HF_HOME: /results/.huggingface # the home directory is in memory, and the replicas share these downloads
+      HF_TOKEN:
+    volumes:
+      - ${DILOCO_PROJECT:?give the path of the folder in which the command runs}:/project
+
+  evaluator:
+    profiles: [built-in] # never started, because only your script can evaluate its model

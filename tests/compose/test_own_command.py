@@ -1,0 +1,45 @@
+"""compose.command.yaml: an unchanged Lightning script as the learners' command."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from composed import FILE, Project
+
+pytestmark = [pytest.mark.compose, pytest.mark.timeout(1200)]
+
+SCRIPT = """
+import pathlib, socket, time
+import lightning, torch
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(3)))
+    def training_step(self, x, _):
+        time.sleep(0.1)
+        return (self.layers(x) - x).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), lr=0.01)
+
+model, trainer = Model(), lightning.Trainer(max_steps=120, logger=False, enable_checkpointing=False)
+trainer.fit(model, torch.utils.data.DataLoader(torch.randn(400, 4), batch_size=4, shuffle=True))
+pathlib.Path(socket.gethostname() + ".result").write_text(str(model.layers[0].weight.tolist()))
+"""
+
+
+def test_the_replicas_of_an_unchanged_script_train_one_model(place: Path, build_files: list[str]) -> None:
+    (place / "train.py").write_text(SCRIPT)
+    place.chmod(0o777)
+    files = [FILE, "compose/compose.command.yaml", *build_files]
+    variables = {"project": str(place), "command": "python train.py", "packages": "lightning", "quorum": "2"}
+    with Project(small=False, files=files, **variables) as project:
+        project.compose("build", "learner", seconds=600)
+        project.compose("up", "--no-build", seconds=400)
+        assert {each["State"]["ExitCode"] for each in project.containers()} == {0}
+        summary = json.loads(project.result("summary.json"))
+    assert (summary["state"], summary["steps"]) == ("finished", 120)
+    first, second = (file.read_text() for file in place.glob("*.result"))
+    assert first == second
