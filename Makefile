@@ -42,7 +42,7 @@ test: setup      ## run the unit and wire tests, and a few end-to-end runs
 test-fast: setup ## run only the unit and wire tests
 	$(BIN)/pytest $(SHARED) tests/unit tests/wire
 
-test-slow: setup ## run the remaining end-to-end tests: faults, insiders, meshes and commands
+test-slow: setup ## run the remaining long tests: faults, insiders, meshes, commands and simulations
 	$(BIN)/pytest $(SHARED) -m 'slow and not tools'
 
 test-slow-part: setup ## like test-slow, but only a third of it, which changes with every commit

@@ -37,6 +37,7 @@ def test_chips_that_never_fail_are_always_useful(system: System) -> None:
     assert run(system, 4 if system == "decoupled" else 1) == GoodputOutcome(pytest.approx(1.0), pytest.approx(1.0))  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_every_cell_of_the_published_table_is_met_within_four_points() -> None:
     cells = table_1(FailureModel(), steps=5000, seed=0)
     assert len(cells) == 30

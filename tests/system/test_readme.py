@@ -21,6 +21,7 @@ def test_the_example_fits_on_a_screen() -> None:
     assert len(lines) <= 30
 
 
+@pytest.mark.slow
 def test_the_example_trains_in_a_project_that_has_a_common_of_its_own(tmp_path: Path) -> None:
     (tmp_path / "common").mkdir()
     (tmp_path / "common" / "__init__.py").write_text("MINE = True\n")

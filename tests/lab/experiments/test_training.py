@@ -57,13 +57,9 @@ def test_every_method_trains_and_is_a_function_of_its_seed(cell: Cell) -> None:
 
 
 @pytest.mark.parametrize(
-    "cluster",
-    [
-        {"absent": 0.5, "absence_seconds": 5.0},
-        pytest.param({"slowest": 2.0, "stragglers": 1}, marks=pytest.mark.slow),
-        pytest.param({"chips": 2_400_000}, marks=pytest.mark.slow),
-    ],
+    "cluster", [{"absent": 0.5, "absence_seconds": 5.0}, {"slowest": 2.0, "stragglers": 1}, {"chips": 2_400_000}]
 )
+@pytest.mark.slow
 def test_equal_tokens_are_merged_whoever_is_away_or_slow(cluster: dict[str, Any]) -> None:
     there = replace(OURS, steps=96)
     away = replace(there, cluster=cluster)
@@ -72,6 +68,7 @@ def test_equal_tokens_are_merged_whoever_is_away_or_slow(cluster: dict[str, Any]
     assert math.isclose(equal.tokens_merged, everything.tokens_merged, rel_tol=0.02)
 
 
+@pytest.mark.slow
 def test_a_virtual_run_trains_on_as_many_tokens_as_the_other_methods() -> None:
     cell = replace(OURS, steps=48, settings={"sync_every": 24})
     counts = {method: train(replace(cell, method=method), 0).tokens for method in METHODS if method != "lone"}

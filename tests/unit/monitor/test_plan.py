@@ -43,6 +43,7 @@ def test_link_rates_agree_with_simulate_bandwidth(capsys: pytest.CaptureFixture[
         assert plan[f"needed_{direction}_mbit"] == pytest.approx(expected, rel=0.005)
 
 
+@pytest.mark.slow
 def test_the_formulas_agree_with_a_run_on_the_virtual_network() -> None:
     machines = "2:slowdown=10 3:rtt_ms=400,up_mbit=6 4:rtt_ms=100,life_steps=200"
     plan = planned(steps=720, sync_every=24, machines=machines)

@@ -238,6 +238,7 @@ VALUES: list[Any] = [None, -1, 10**30, "x", "\ud800", ALL_AT_ONCE, [], {}, [[1]]
 
 @settings(max_examples=examples(40), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
+@pytest.mark.slow
 def test_a_tape_with_any_field_changed_is_the_same_or_one_message(
     taped: tuple[Path, dict[str, Any]], tmp_path: Path, data: st.DataObject
 ) -> None:
@@ -262,6 +263,7 @@ def test_a_tape_with_any_field_changed_is_the_same_or_one_message(
         assert said.isprintable()
 
 
+@pytest.mark.slow
 def test_hostile_text_in_any_field_of_a_tape_gives_a_message_that_can_be_printed(
     taped: tuple[Path, dict[str, Any]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

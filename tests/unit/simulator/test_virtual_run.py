@@ -71,6 +71,7 @@ def lines(folder: Path) -> dict[str, str]:
         latency_seconds=st.sampled_from([0.0, 0.3, 2.0]),
     ),
 )
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_tape_and_the_tape_the_same_decisions(
     tmp_path_factory: pytest.TempPathFactory, seed: int, plan: ClusterPlan
 ) -> None:
