@@ -152,6 +152,7 @@ class Training:
             self.session.stop_run()
         if not self.session.finished:
             self.leave()
+            outcome.record(outcome.STOPPED_EARLY)  # or the script's next stage or fold would join the same run
 
     def leave(self) -> None:
         """Upload any unmerged work and close the session."""

@@ -24,7 +24,8 @@ from .help_sections import SectionedCommand
 
 _SERVICES = ("BROKER", "SYNCER", "LEARNER", "EVALUATOR", "REDIS")
 _LIMITS = [f"{service}_{limit}" for service in _SERVICES for limit in ("CPUS", "MEMORY")]
-COMPOSE_ONLY = {ENV_PREFIX + name for name in ("RESULTS", "TEXT", "KEY_FILE", "GPUS", "TORCH_INDEX", *_LIMITS)}
+_INPUTS = ("TEXT", "KEY_FILE", "COMMAND", "PROJECT", "PACKAGES")
+COMPOSE_ONLY = {ENV_PREFIX + name for name in ("RESULTS", "GPUS", "TORCH_INDEX", *_INPUTS, *_LIMITS)}
 """Variables that only the Compose files use."""
 
 

@@ -42,6 +42,9 @@ RUN pip install --index-url "${TORCH_INDEX}" "torch>=2.6,<2.14"
 COPY constraints.txt compose/requirements-broker.txt compose/requirements-learner.txt /requirements/
 ARG EXTRA=""
 RUN pip install -c /requirements/constraints.txt -r /requirements/requirements-learner.txt ${EXTRA}
+# What the user's own command needs. It is not constrained, because tools such as LLaMA-Factory pin other versions.
+ARG PACKAGES=""
+RUN if [ -n "${PACKAGES}" ]; then pip install ${PACKAGES}; fi
 COPY --from=package /package /package
 RUN pip install --no-deps /package/*.whl && python -m decoupled_diloco.common.tensors.kernels
 # GKE mounts the GPU driver here, and does not add it to the linker's cache. NVIDIA's images set the same path.

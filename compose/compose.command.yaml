@@ -8,11 +8,15 @@ services:
 
   learner:
     build:
-      args: {EXTRA: "${DILOCO_PACKAGES:-}"}
+      args: {PACKAGES: "${DILOCO_PACKAGES:-}"}
     command: learner -- ${DILOCO_COMMAND:?give the command that trains, such as python train.py}
     working_dir: /project
+    shm_size: 8g # for data loader workers
     environment:
+      DILOCO_PRIVATE_DATA:
+      DILOCO_LOCAL:
       DILOCO_JOIN_OPTIONS:
+      OMP_NUM_THREADS: ${DILOCO_THREADS:-1}
       HF_HOME: /results/.huggingface # the home directory is in memory, and the replicas share these downloads
       HF_TOKEN:
     volumes:

@@ -70,11 +70,11 @@ def check_options(function: Callable[..., Any], names: Iterable[str]) -> None:
 
 
 def check_first_training(address: str | Sequence[str] | None) -> None:
-    """Raise SettingError if this launched command has already finished the run at `address`."""
+    """Raise SettingError if this launched command has already trained in the run at `address`."""
     is_launchers_run = address is None or address_text(address) == _variable("broker")
-    if is_launchers_run and outcome.command_has_finished():
+    if is_launchers_run and outcome.command_has_trained():
         raise SettingError(
-            "this command has already finished its run; a run covers one call to train() or fit(), so start a "
+            "this command has already finished training; a run covers one call to train() or fit(), so start a "
             "separate run for each stage or fold. If only one Trainer should join, begin the script with "
             "`from decoupled_diloco import attach`, and call attach() on that Trainer"
         )

@@ -36,9 +36,11 @@ UNFINISHED = Outcome(
     "the command exited before the run finished; train until session.step() returns False, or call session.finish() "
     "after the last batch",
 )
+STOPPED_EARLY = Outcome(DilocoError.exit_code, "a callback stopped the Trainer before the run finished")
 HOW_TO_JOIN = (
     "a training loop must call decoupled_diloco.join(model, optimizer), with no address. A Hugging Face or Lightning "
-    "Trainer needs decoupled_diloco.attach(trainer) if the command replaces PYTHONPATH or the Trainer has its own loop"
+    "Trainer needs decoupled_diloco.attach(trainer) if the script imports join or attach, if the command replaces "
+    "PYTHONPATH, or if the Trainer has its own loop"
 )
 NEVER_JOINED = Outcome(2, f"the command exited without joining; {HOW_TO_JOIN}")
 
@@ -78,10 +80,11 @@ def has_finished(outcomes: Sequence[Outcome]) -> bool:
     return any(each.exit_code == FINISHED.exit_code for each in outcomes)
 
 
-def command_has_finished() -> bool:
-    """Return whether a session of this launched command, in any of its processes, has received the final model."""
+def command_has_trained() -> bool:
+    """Return whether this launched command, in any of its processes, has trained to the end or stopped early."""
     folder = os.environ.get(VARIABLE)
-    return folder is not None and has_finished(recorded(Path(folder)))
+    outcomes = recorded(Path(folder)) if folder else []
+    return has_finished(outcomes) or STOPPED_EARLY in outcomes
 
 
 def session_error(outcomes: Sequence[Outcome]) -> Outcome | None:

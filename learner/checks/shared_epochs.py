@@ -55,10 +55,12 @@ class SharingCheck:
         self._checks_script = False
         if steps - self.rate_set_at > STALE_STEPS:
             self._warn("lr_not_scaled", _NOT_SCALED.format(assignment.job.steps))
-        if not self.uses_sampler:
-            # A script that declares no dataset may have no rows to miss: it may draw random windows of a text.
-            report = log.warning if assignment.job.rows else log.info
-            report("rows_not_shared", learner=self._learner, message=_NOT_SHARED)
+        if self.uses_sampler:
+            return
+        if assignment.job.rows:
+            self._warn("rows_not_shared", _NOT_SHARED)
+        else:  # a script that declares no dataset may have no rows to miss: it may draw random windows of a text
+            log.info("rows_not_shared", learner=self._learner, message=_NOT_SHARED)
 
     def repeat_warnings(self) -> None:
         """Repeat the warnings that affect the final model. Hours of output may have followed them."""

@@ -157,7 +157,7 @@ def _capacity(link: Link, heartbeat: SyncerHeartbeat, settings: RunSettings, H: 
     is_local = delay_steps < NEGLIGIBLE_STEPS and max(1.25 * upload_steps, HEADROOM * download_steps) <= H
     if not settings.max_lead and can_join and not is_local:
         status, message = "warn", f"{needs}; lead times are disabled, so late deltas are rejected"
-        message += "; start the run with the default --max-lead"
+        message += "; start the run with the default --preset and --max-lead"
     elif enough > H and not is_local:
         status = "fail" if share < LOW_MERGED_SHARE else "warn"
         causes = {

@@ -162,3 +162,9 @@ def test_only_the_first_copy_pushes(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         trainer.train()
     trainer.push_to_hub()
     assert bool(list(tmp_path.rglob("pushed"))) == pushes
+
+
+def test_an_old_lightning_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lightning, "__version__", "1.9.5")
+    with raises_with(SettingError, "lightning 1.9.5", "lightning>=2.4"):
+        attach(lightning.Trainer(logger=False, accelerator="cpu"), "tcp://127.0.0.1:9")

@@ -248,12 +248,17 @@ def test_a_stopped_trainer_can_leave_without_ending_the_run(run: SyncerRun, libr
     assert (script.session.finished, run.coordinator.rounds.ending.state) == (False, "running")
 
 
-def test_a_second_training_under_up_is_refused(run: SyncerRun, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("stops_early", [False, True])
+def test_a_second_training_under_up_is_refused(
+    run: SyncerRun, monkeypatch: pytest.MonkeyPatch, stops_early: bool
+) -> None:
     Path("outcomes").mkdir()
     monkeypatch.setenv(outcome.VARIABLE, "outcomes")
     monkeypatch.setenv("DILOCO_COPY", "1")
     monkeypatch.setenv("DILOCO_BROKER", run.address)
-    Script("huggingface", run.address).train(max_steps=12)
+    last_step = 1 if stops_early else 10**6
+    first = Script("huggingface", run.address, during_step=lambda script: script.stop_after(last_step), stop_run=False)
+    assert first.train(max_steps=12).session.finished != stops_early
     with raises_with(SettingError, "finished", "train()", "fit()"):
         Script("lightning", run.address).train()
 
