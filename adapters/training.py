@@ -209,7 +209,9 @@ class Training:
             break
         if number == 1:
             return wanted
-        message = f"another learner is saving to {wanted}, so this one saves to {directory}"
+        message = f"this learner saves to {directory}, because another one may be saving to {wanted}"
+        if self._copy:
+            message += "; to choose its directory yourself, put {learner} in the command's path"
         log.info("output_moved", learner=self.session.name, message=message)
         return str(directory)
 

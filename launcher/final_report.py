@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 import shutil
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 from rich.table import Table
 
 from ..common.config import LearnerConfig, check_bounds
 from ..common.errors import DilocoError, PeerLost, SettingError
 from ..common.log import get_logger
-from ..common.printable import printable
+from ..common.printable import first_names, printable
 from ..common.process.stdio import echo
-from ..common.run.evaluation import EVALUATOR, Evaluation, from_evaluator
+from ..common.run.evaluation import EVALUATOR, Evaluation, from_evaluator, is_evaluation_loss
 from ..common.run.folder import REPORTED_PART, RunFolder, display_path
 from ..monitor.alerts import advice_alerts
 from ..monitor.checkpoints import read_checkpoints
@@ -36,6 +39,8 @@ _RESULT_FILES = ("model.safetensors", "report.html", "metrics.csv", "summary.jso
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt")
 """Suffixes of files that users would pass to `torch.load`."""
 _SAMPLE_BYTES = 200
+_SAME_LOSS = 0.05
+"""Evaluations of one model on the same data differ by less than this fraction, even if they use random masks."""
 _SUMMARY_SECONDS = 60.0
 """How long to wait for the syncer's summary after the run ends."""
 _POLL_SECONDS = 0.2
@@ -87,6 +92,8 @@ def show_verdict(source: RunSource, console: PlainConsole) -> None:
             console.print(f"warning: {printable(message)}", style="yellow", soft_wrap=True)
     if folder is None:
         return
+    if note := describe_differing_evaluations(folder.logged()):
+        console.print(f"note: {printable(note)}", soft_wrap=True)
     try:
         models = read_checkpoints(folder)
     except DilocoError as error:
@@ -100,6 +107,19 @@ def show_verdict(source: RunSource, console: PlainConsole) -> None:
     if alert and (start := folder.setup().settings.start_step):
         note = f"this run started from step {start} of another run, which may be better than any of its own checkpoints"
         console.print(note, soft_wrap=True)
+
+
+def describe_differing_evaluations(logged: Sequence[Mapping[str, Any]]) -> str:
+    """List each learner's last evaluation loss if they differ, as at sites with their own data; otherwise return ''."""
+    rows = [row for row in logged if is_evaluation_loss(row["name"]) and row["value"] is not None]
+    if not rows:
+        return ""
+    name, step = rows[-1]["name"], max(row["step"] for row in rows)
+    losses = {row["learner"]: row["value"] for row in rows if (row["name"], row["step"]) == (name, step)}
+    if not losses or math.isclose(min(losses.values()), max(losses.values()), rel_tol=_SAME_LOSS):
+        return ""
+    listed = first_names([f"{learner} has {loss:.4g}" for learner, loss in sorted(losses.items())])
+    return f"{name} differs between the learners at step {step} ({listed}), so no single value describes all sites"
 
 
 def save_report(folder: RunFolder, console: PlainConsole) -> None:

@@ -47,6 +47,7 @@ from .arguments import check_first_training, names_a_run, resolve_target, with_l
 from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
 from .checks.loaded_weights import LoadedWeights
+from .checks.model_warnings import ModelWarnings
 from .checks.shared_epochs import SharingCheck
 from .checks.site_buffers import SiteBufferCheck
 from .checks.step_checks import StepChecks
@@ -335,7 +336,8 @@ class Session:
         adoption = AdoptionCheck(max(local_model.sources(joined.plan.fragments[0]), key=Tensor.numel))
         self._exchange = ModelExchange(link.mailbox, joined, local_model, Counters(link.me.who, joined.plan.P))
         shared_data = link.me.length is None or link.me.length.shared_data
-        buffers = SiteBufferCheck(link.me.who, local_model, joined, shared_data=shared_data)
+        self._warnings = ModelWarnings(self.name)
+        buffers = SiteBufferCheck(link.me.who, local_model, joined, self._warnings, shared_data=shared_data)
         self._load_global_model(joined)
         buffers.joined()
 
@@ -350,7 +352,7 @@ class Session:
             rank=0 if group is None else group.rank(),
             ramps=in_mid_run and not any(moments_of(each) for each in as_list(optimizer)),
         )
-        self._sharing = SharingCheck(self.name, is_first_rank=group is None or group.rank() == 0)
+        self._sharing = SharingCheck(self.name, self._warnings, is_first_rank=group is None or group.rank() == 0)
         self._recorder = StepRecorder(link, self._exchange.counters, self._checks)
         self._boundaries = BoundaryHandler(
             link,
@@ -816,7 +818,7 @@ class Session:
             try:
                 if self.finished:
                     reason = "finished"
-                    self._sharing.repeat_warnings()
+                    self._warnings.repeat()
                 elif reason == "left":
                     afterwards.enter_context(self._local_weights())
                     upload_deadline = self._boundaries.offer_unmerged_work(now)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ...common.log import get_logger
 from ..state.row_queue import RowQueue
+from .model_warnings import ModelWarnings
 
 log = get_logger("learner")
 
@@ -27,19 +28,18 @@ _MISCOUNTED = (
 
 
 class SharingCheck:
-    """Logs each warning when it first applies, and again at the end.
+    """Gives each warning once.
 
     Attributes:
         uses_sampler: Whether the script has a sampler that draws the leased rows.
         rate_set_at: The learner's step count when the script last called Session.learning_rate().
     """
 
-    def __init__(self, learner: str, *, is_first_rank: bool) -> None:
+    def __init__(self, learner: str, warnings: ModelWarnings, *, is_first_rank: bool) -> None:
         self.uses_sampler = False
         self.rate_set_at = 0
-        self._learner = learner
+        self._learner, self._warnings = learner, warnings
         self._checks_count = self._checks_script = is_first_rank
-        self._warnings: list[str] = []
 
     def check(self, rows: RowQueue, steps: int) -> None:
         """Call this after each step. `steps` is the number that this learner has taken."""
@@ -48,25 +48,16 @@ class SharingCheck:
             return
         if self._checks_count and rows.is_miscounted:
             self._checks_count = False
-            self._warn("rows_miscounted", _MISCOUNTED.format(assignment.job.batch(rows.epochs_per_step)))
+            self._warnings.warn("rows_miscounted", _MISCOUNTED.format(assignment.job.batch(rows.epochs_per_step)))
         is_alone = assignment.speedup <= 1
         if not self._checks_script or is_alone or steps <= STALE_STEPS:
             return
         self._checks_script = False
         if steps - self.rate_set_at > STALE_STEPS:
-            self._warn("lr_not_scaled", _NOT_SCALED.format(assignment.job.steps))
+            self._warnings.warn("lr_not_scaled", _NOT_SCALED.format(assignment.job.steps))
         if self.uses_sampler:
             return
         if assignment.job.rows:
-            self._warn("rows_not_shared", _NOT_SHARED)
+            self._warnings.warn("rows_not_shared", _NOT_SHARED)
         else:  # a script that declares no dataset may have no rows to miss: it may draw random windows of a text
             log.info("rows_not_shared", learner=self._learner, message=_NOT_SHARED)
-
-    def repeat_warnings(self) -> None:
-        """Repeat the warnings that affect the final model. Hours of output may have followed them."""
-        for message in self._warnings:
-            log.warning("finished_with_warning", learner=self._learner, message=message)
-
-    def _warn(self, event: str, message: str) -> None:
-        self._warnings.append(message)
-        log.warning(event, learner=self._learner, message=message)

@@ -8,15 +8,13 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from ...common.log import get_logger
 from ...common.net.messages import Who
 from ...common.printable import first_names
 from ...common.tensors.flat_vectors import views
 from ..model.local_model import LocalModel
 from ..model.tensors import is_opaque, own_part
 from ..state.mailbox import Arrival, Joined
-
-log = get_logger("learner")
+from .model_warnings import ModelWarnings
 
 MAX_ELEMENTS = 2**16
 """Larger buffers, such as masks and codebooks, are not compared."""
@@ -35,12 +33,18 @@ _DIFFER = (
 
 class SiteBufferCheck:
     """Compares this learner's buffers with the run's, at the join and at later merges. Create it before the join loads
-    the run's model. Only private data is checked after the join, because reading a buffer waits for the device.
+    the run's model.
+
+    Reading a buffer waits for the device. So merges are checked only if the sites are known to differ: their data is
+    private, or they keep other tensors local.
     """
 
-    def __init__(self, who: Who, local_model: LocalModel, joined: Joined, *, shared_data: bool) -> None:
-        self._who, self._local_model = who, local_model
-        self._checks_merges = not shared_data
+    def __init__(
+        self, who: Who, local_model: LocalModel, joined: Joined, warnings: ModelWarnings, *, shared_data: bool
+    ) -> None:
+        self._who, self._local_model, self._warnings = who, local_model, warnings
+        self._local = [pattern for pattern in joined.plan.layout.provenance.local.split(", ") if pattern]
+        self._checks_merges = not shared_data or bool(self._local)
         self._wide_gap = WIDE_GAP_ON_SHARED_DATA if shared_data else WIDE_GAP
         self._shifted = Counter[str]()
         self._reported: set[str] = set()
@@ -87,11 +91,11 @@ class SiteBufferCheck:
         }
 
     def _report(self, names: Sequence[str]) -> None:
-        patterns = sorted({_pattern_for(name) for name in names} - self._reported)
-        if patterns:
-            self._reported.update(patterns)
+        if new_patterns := {_pattern_for(name) for name in names} - self._reported:
+            self._reported |= new_patterns
+            patterns = [*self._local, *sorted(self._reported)]
             message = _DIFFER.format(names=first_names(names), patterns=patterns, option=",".join(patterns))
-            log.warning("buffers_differ", learner=self._who[0], message=message)
+            self._warnings.warn("buffers_differ", message)
 
 
 def _is_statistic(name: str) -> bool:

@@ -366,7 +366,10 @@ def _keep_local(tensor: str) -> str:
     """Return the advice to keep the layer of `tensor` at each site."""
     layer = tensor.rpartition(".")[0].partition(".original_module")[0].partition(".modules_to_save")[0]  # peft's copies
     pattern = f"{layer}.*" if layer else tensor
-    return f"to give each site its own layer, start a new run with local=['{pattern}'] or --local '{pattern}'"
+    return (
+        f"to give each site its own layer, start a new run with --private-data --local '{pattern}' (in a script, "
+        f"shared_data=False and local=['{pattern}'])"
+    )
 
 
 def _admit(hello: Hello, members: Membership, now: float, welcome: Verdict) -> Reply:

@@ -39,7 +39,8 @@ def describe_datasets(starters: Sequence[Hello]) -> str:
     sizes = first_names([f"{hello.name} has {hello.dataset_size} rows" for hello in starters])
     return (
         f"the datasets differ in length ({sizes}), so the learners cannot share their epochs, and the run takes as "
-        "long as the largest would alone; to finish sooner, give all learners the same data"
+        "long as the largest would alone; to finish sooner, give all learners the same data. If each site has its own "
+        "data, say so with --private-data or shared_data=False"
     )
 
 

@@ -116,6 +116,13 @@ def test_buffers_that_differ_widely_are_named_with_the_remedy(
         assert {each["message"].rpartition("--local ")[2].strip("'") for each in events("buffers_differ")} == remedies
 
 
+def test_the_remedy_keeps_the_local_patterns_and_is_repeated_at_the_end(tmp_path: Path) -> None:
+    with logged(tmp_path) as events:
+        train_sites(tmp_path / "run", {"a": Net(), "b": Net()}, {"a": 0, "b": 2}, local=["head.*"])
+        for event in ("buffers_differ", "finished_with_warning"):
+            assert {each["message"].rpartition("--local ")[2] for each in events(event)} == {"'head.*,*.running_*'"}
+
+
 def test_a_restarted_learner_gets_its_local_tensors_from_its_state(tmp_path: Path) -> None:
     first, second = Net(scale=7), Net()
     with syncer_run(tmp_path) as run:
