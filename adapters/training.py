@@ -146,7 +146,9 @@ class Training:
         """Get the final model after the trainer's last step: end the run, or wait for its end. Leave if that fails."""
         if not self.active:
             return
-        if not stopped_early:
+        # Under `diloco up`, the first copy decides when to stop. The others wait for it, so that all save one model.
+        awaits_first_copy = self._stops_run and self._copy > 1 and not self.session.may_stop
+        if not stopped_early or awaits_first_copy:
             self.session.finish()
         elif self._stops_run:
             self.session.stop_run()
@@ -189,7 +191,7 @@ class Training:
     def claim_directory(self, wanted: str) -> str:
         """Return `wanted`, or a subdirectory if another learner is saving there and would delete our checkpoints.
 
-        Under `diloco up`, `wanted` belongs to the first copy: the others may stop early and save their local weights.
+        Under `diloco up`, `wanted` belongs to the first copy, whichever of them starts first.
         """
         is_own = f"learner-{self._copy}" in wanted  # through {learner} in the command
         first = 1 if is_own else max(1, self._copy)

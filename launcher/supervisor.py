@@ -197,7 +197,8 @@ class Supervisor:
             self._events.has_final_model = True
             ended = replace(ended, has_joined=True)
         # Python and torchrun exit with 1 after any exception. Only the session knows that it was, say, Diverged.
-        error = outcome.session_error(outcomes) if ended.is_failure else None
+        has_failed = ended.is_failure or (ended.code == 0 and outcome.ends_with_error(outcomes))
+        error = outcome.session_error(outcomes) if has_failed else None
         return replace(ended, code=error.exit_code, error=error.message) if error else ended
 
     def _handle_exit(self, child: Child, ended: Exit, now: float) -> str:

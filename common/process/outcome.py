@@ -87,6 +87,11 @@ def command_has_trained() -> bool:
     return has_finished(outcomes) or STOPPED_EARLY in outcomes
 
 
+def ends_with_error(outcomes: Sequence[Outcome]) -> bool:
+    """Return whether the newest session failed. A shell script without `set -e` still exits with 0 after that."""
+    return bool(outcomes) and outcomes[0].is_error
+
+
 def session_error(outcomes: Sequence[Outcome]) -> Outcome | None:
     """Return the error that best explains a command's failure, if any of its sessions raised one."""
     errors = [each for each in outcomes if each.is_error]
@@ -103,7 +108,7 @@ def conclude(exit_code: int, outcomes: Sequence[Outcome], stop_code: int | None)
         outcomes: What its processes recorded, newest first.
         stop_code: The exit code for the stop signal that it was sent, if any.
     """
-    if exit_code == 0 and has_finished(outcomes):
+    if exit_code == 0 and has_finished(outcomes) and not ends_with_error(outcomes):
         return FINISHED
     if stop_code is not None:
         return Outcome(stop_code)

@@ -243,6 +243,17 @@ def test_early_stopping_finishes_the_run(run: SyncerRun, library: str) -> None:
 
 
 @both
+def test_a_second_copy_that_stops_early_gets_the_final_model(
+    run: SyncerRun, monkeypatch: pytest.MonkeyPatch, library: str
+) -> None:
+    monkeypatch.setenv("DILOCO_COPY", "2")
+    monkeypatch.delenv("DILOCO_MAY_STOP", raising=False)
+    script = Script(library, run.address, during_step=lambda script: script.stop_after(5)).train()
+    assert (len(script.rates), script.session.may_stop) == (5, False)
+    assert script.holds_final_model(run)
+
+
+@both
 def test_a_stopped_trainer_can_leave_without_ending_the_run(run: SyncerRun, library: str) -> None:
     script = Script(library, run.address, during_step=lambda script: script.stop_after(1), stop_run=False).train()
     assert (script.session.finished, run.coordinator.rounds.ending.state) == (False, "running")
@@ -342,7 +353,9 @@ def test_copies_that_resume_from_one_checkpoint_are_independent(
     Script("huggingface", None).train(max_steps=20, **more)
     for copy, best in (("1", "out/checkpoint-10"), ("2", "out/learner-2/checkpoint-21")):
         monkeypatch.setenv("DILOCO_COPY", copy)
-        script = Script("huggingface", broker, during_step=draw).train(resume="out/checkpoint-20", **more)
+        script = Script("huggingface", broker, during_step=draw, stop_run=False).train(
+            resume="out/checkpoint-20", **more
+        )
         assert script.trainer.state.best_model_checkpoint == best
     assert len(drawn) == 2
 
@@ -353,7 +366,7 @@ def test_each_copy_resumes_from_its_own_checkpoint(
     Script("huggingface", None).train(max_steps=3, save_strategy="epoch")
     for copy, reached in (("2", 4), ("2", 5), ("1", 4)):
         monkeypatch.setenv("DILOCO_COPY", copy)
-        script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1))
+        script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1), stop_run=False)
         assert script.train(resume=True, save_strategy="epoch").trainer.state.global_step == reached
 
 
@@ -417,5 +430,5 @@ def test_the_first_copy_keeps_the_output_directory(
 ) -> None:
     for copy, expected in (("3", "out/learner-3"), ("1", "out")):
         monkeypatch.setenv("DILOCO_COPY", copy)
-        script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1)).train()
+        script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1), stop_run=False).train()
         assert script.trainer.args.output_dir == expected

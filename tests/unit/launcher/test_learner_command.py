@@ -21,6 +21,7 @@ REFUSED, LOST = Outcome(2, "your model differs", is_error=True), Outcome(3, "ran
         (0, [FINISHED, FINISHED], None, 0),
         (0, [FINISHED], 143, 0),
         (0, [FINISHED, LOST], None, 0),  # torchrun has restarted its workers
+        (0, [REFUSED, FINISHED], None, 2),  # a shell script has ignored the failure of its second stage
         (1, [FINISHED], None, 1),  # the script failed to save its model
         (0, [UNFINISHED], 143, 143),
         (1, [UNFINISHED, LOST], 143, 143),
