@@ -273,7 +273,7 @@ def callback_of(trainer: Trainer) -> DilocoCallback | None:
 def install(trainer: Trainer, callback: DilocoCallback) -> None:
     """Add the callback, unless the Trainer has it. Lightning requires checkpoint callbacks to come last."""
     package = next(name for cls in type(trainer).__mro__ if (name := cls.__module__.partition(".")[0]) in LIBRARIES)
-    if TorchVersion(version := import_module(package).__version__) < (2, 4):
+    if TorchVersion(version := import_module(package).__version__) < "2.4":
         raise SettingError(f"{package} {version} is not supported; install {package}>=2.4")
     if callback not in trainer.callbacks:
         trainer.callbacks.insert(len(trainer.callbacks) - len(_callbacks(trainer, "Checkpoint")), callback)
