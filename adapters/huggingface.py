@@ -126,15 +126,17 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             raise SettingError("this Trainer has no steps to take; raise max_steps or num_train_epochs")
         if hasattr(self, "_training"):  # auto_find_batch_size starts over after running out of memory
             self._training.close(DilocoError("train() failed"))
+        steps_per_epoch = None
+        if has_length(train_dataloader):
+            steps_per_epoch = max(1, math.ceil(len(train_dataloader) / args.gradient_accumulation_steps))
         options: dict[str, Any] = {
             "steps": state.max_steps,
-            "epochs": None if args.max_steps > 0 else args.num_train_epochs,
+            "epochs": args.num_train_epochs if _is_given_in_epochs(args, steps_per_epoch) else None,
+            "steps_per_epoch": steps_per_epoch,
+            "dataset_size": count_rows([train_dataloader]),
             "loss_should_fall": _loss_should_fall(trainer),
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
         }
-        if has_length(train_dataloader):
-            options["steps_per_epoch"] = max(1, math.ceil(len(train_dataloader) / args.gradient_accumulation_steps))
-        options["dataset_size"] = count_rows([train_dataloader])
         model = with_outside_parameters(trainer.model, trainer.optimizer, trainer)
         training = Training(model, trainer.optimizer, state.global_step, options | self._options)
         self._training = training
@@ -357,6 +359,16 @@ def install(trainer: Any, callback: DilocoCallback) -> None:
         trainer.add_callback(callback)
     if getattr(trainer.train, "func", None) != callback.train:  # attach() may be called twice
         trainer.train = partial(callback.train, trainer, trainer.train)
+
+
+def _is_given_in_epochs(args: TrainingArguments, steps_per_epoch: int | None) -> bool:
+    """Whether the user has set the length in epochs. axolotl converts those to max_steps, with its own rounding."""
+    if args.max_steps <= 0:
+        return True
+    if steps_per_epoch is None or type(args).__module__.partition(".")[0] != "axolotl":
+        return False
+    epochs = args.num_train_epochs
+    return math.isclose(args.max_steps, epochs * steps_per_epoch, rel_tol=0.05, abs_tol=epochs)
 
 
 def _loss_should_fall(trainer: Any) -> bool | None:

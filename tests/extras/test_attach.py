@@ -126,6 +126,24 @@ def test_mistakes_name_the_remedy(tmp_path: Path) -> None:
         attach(trainer_of(tmp_path), share_data=False)
 
 
+@pytest.mark.parametrize(
+    ("module", "max_steps", "shares_epochs"),
+    [("axolotl.core.training_args", 16, True), ("axolotl.core.training_args", 6, False), ("my_script", 16, False)],
+)
+def test_only_steps_that_axolotl_has_derived_from_epochs_are_shared(
+    tmp_path: Path, module: str, max_steps: int, shares_epochs: bool
+) -> None:
+    kind = type("Arguments", (transformers.TrainingArguments,), {"__module__": module})
+    trainer = trainer_of(tmp_path)
+    trainer.args = kind(
+        str(tmp_path / "out"), max_steps=max_steps, num_train_epochs=2, save_strategy="no", use_cpu=True
+    )
+    with syncer_run(tmp_path, open_length=True) as run:
+        callback = attach(trainer, run.address)
+        assert trainer.train().global_step == max_steps
+    assert callback.session.shares_epochs == shares_epochs
+
+
 class TrainerWithLossWeights(transformers.Trainer):  # type: ignore[misc]
     """Its loss has a layer and holds the model, as in sentence-transformers."""
 
