@@ -134,10 +134,8 @@ def test_only_steps_that_axolotl_has_derived_from_epochs_are_shared(
     tmp_path: Path, module: str, max_steps: int, shares_epochs: bool
 ) -> None:
     kind = type("Arguments", (transformers.TrainingArguments,), {"__module__": module})
-    trainer = trainer_of(tmp_path)
-    trainer.args = kind(
-        str(tmp_path / "out"), max_steps=max_steps, num_train_epochs=2, save_strategy="no", use_cpu=True
-    )
+    arguments = kind(str(tmp_path), max_steps=max_steps, num_train_epochs=2, save_strategy="no", use_cpu=True)
+    trainer = transformers.Trainer(Model(), arguments, train_dataset=rows(0, 64))
     with syncer_run(tmp_path, open_length=True) as run:
         callback = attach(trainer, run.address)
         assert trainer.train().global_step == max_steps
