@@ -84,6 +84,7 @@ class Training:
         self._sampler_cleanup = self.cleanup.enter_context(ExitStack())
         self._script_steps: int = options["steps"] or session.progress.steps
         self._schedules: list[Callable[..., None]] = []
+        self._has_scheduler = False
         self._dataset_size: int | None = options["dataset_size"]
         self._left = False
         reseed_process(session.data_seed)
@@ -109,6 +110,7 @@ class Training:
 
     def follow(self, scheduler: Any, period: float = 1) -> None:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
+        self._has_scheduler = True
         if (set_rates := follow_run(scheduler, self.session, self._script_steps, period)) is not None:
             self._schedules.append(set_rates)
 
@@ -130,6 +132,8 @@ class Training:
 
     def step(self, tokens: int, loss: float | Tensor | None, batch: Any) -> None:
         self.set_rates(advance=False)  # the session checks this step's rates, which the scheduler has overwritten
+        if not self._has_scheduler:
+            self.session.learning_rate(lambda _: 1.0)  # or the session would warn that a schedule is cut off
         self.session.step(tokens=tokens, loss=loss, batch=main_input(batch))
         self.set_rates()
         if self.session.preempted:  # now, because a checkpoint could use up the notice

@@ -94,6 +94,7 @@ def show_verdict(source: RunSource, console: PlainConsole) -> None:
         return
     if note := describe_differing_evaluations(folder.logged()):
         console.print(f"note: {printable(note)}", soft_wrap=True)
+        return  # the best checkpoint would be that of one site
     try:
         models = read_checkpoints(folder)
     except DilocoError as error:
@@ -119,7 +120,10 @@ def describe_differing_evaluations(logged: Sequence[Mapping[str, Any]]) -> str:
     if not losses or math.isclose(min(losses.values()), max(losses.values()), rel_tol=_SAME_LOSS):
         return ""
     listed = first_names([f"{learner} has {loss:.4g}" for learner, loss in sorted(losses.items())])
-    return f"{name} differs between the learners at step {step} ({listed}), so no single value describes all sites"
+    return (
+        f"{name} differs between the learners at step {step} ({listed}). The run's {name} mixes their values, and so "
+        "does any advice that is based on it; judge each site by its own, and read the learners' last warnings"
+    )
 
 
 def save_report(folder: RunFolder, console: PlainConsole) -> None:
