@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,9 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler
 
 SEEDS = 2**32
+
+PREFETCHED_BATCHES = 8
+"""How far a loader that shares its rows may read ahead, unless it has many workers."""
 
 
 def reseed_process(seed: int) -> None:
@@ -106,3 +110,14 @@ def count_tokens(batch: Any) -> int:
     if inputs is None:
         return len(batch) if isinstance(batch, list) else 1
     return len(inputs) if inputs.is_floating_point() else inputs.numel()
+
+
+def limit_prefetch(loader: Any, cleanup: ExitStack) -> None:
+    """Until `cleanup` closes, keep a loader's workers from reading far ahead, as axolotl's do by 256 batches.
+
+    Beyond the end of its lease, a loader draws rows that do not count toward the run's progress.
+    """
+    loader = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
+    if loader.num_workers and loader.prefetch_factor > (limit := max(2, PREFETCHED_BATCHES // loader.num_workers)):
+        cleanup.callback(setattr, loader, "prefetch_factor", loader.prefetch_factor)
+        loader.prefetch_factor = limit

@@ -26,7 +26,7 @@ from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.model.tensors import WithParameters
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
-from .batches import main_input, plain_batch_sampler, reseed_process
+from .batches import limit_prefetch, main_input, plain_batch_sampler, reseed_process
 from .learning_rate import follow_run
 
 log = get_logger("learner")
@@ -128,6 +128,7 @@ class Training:
         if sampler.is_shared:
             self._sampler_cleanup.callback(setattr, batches, "sampler", batches.sampler)
             batches.sampler = sampler
+            limit_prefetch(loader, self._sampler_cleanup)
         return sampler.is_shared
 
     def step(self, tokens: int, loss: float | Tensor | None, batch: Any) -> None:

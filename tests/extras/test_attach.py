@@ -14,6 +14,7 @@ import torch
 import transformers
 from adapted import Model, Module, batches, rows
 from decoupled_diloco import SettingError, attach
+from decoupled_diloco.adapters.batches import PREFETCHED_BATCHES
 from decoupled_diloco.adapters.huggingface import DilocoCallback
 from facts import assert_mentions, raises_with
 from run import START_SECONDS, Process
@@ -140,6 +141,21 @@ def test_only_steps_that_axolotl_has_derived_from_epochs_are_shared(
         callback = attach(trainer, run.address)
         assert trainer.train().global_step == max_steps
     assert callback.session.shares_epochs == shares_epochs
+
+
+def test_a_loader_that_shares_rows_does_not_read_far_ahead(tmp_path: Path) -> None:
+    class Observer(transformers.TrainerCallback):  # type: ignore[misc]
+        def on_step_end(self, *_: Any, train_dataloader: Any, **__: Any) -> None:
+            factors.add(train_dataloader.prefetch_factor)
+
+    factors: set[int] = set()
+    options = {"dataloader_num_workers": 1, "dataloader_prefetch_factor": 256, "save_strategy": "no", "use_cpu": True}
+    arguments = transformers.TrainingArguments(str(tmp_path), num_train_epochs=1, **options)
+    trainer = transformers.Trainer(Model(), arguments, train_dataset=rows(0, 64), callbacks=[Observer()])
+    with syncer_run(tmp_path, open_length=True) as run:
+        attach(trainer, run.address)
+        assert trainer.train().global_step == 8
+    assert factors == {PREFETCHED_BATCHES}
 
 
 class TrainerWithLossWeights(transformers.Trainer):  # type: ignore[misc]
