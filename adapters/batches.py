@@ -118,6 +118,7 @@ def limit_prefetch(loader: Any, cleanup: ExitStack) -> None:
     Beyond the end of its lease, a loader draws rows that do not count toward the run's progress.
     """
     loader = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
-    if loader.num_workers and loader.prefetch_factor > (limit := max(2, PREFETCHED_BATCHES // loader.num_workers)):
+    workers = getattr(loader, "num_workers", 0)
+    if workers and loader.prefetch_factor > (limit := max(2, PREFETCHED_BATCHES // workers)):
         cleanup.callback(setattr, loader, "prefetch_factor", loader.prefetch_factor)
         loader.prefetch_factor = limit
