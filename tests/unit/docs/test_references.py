@@ -29,7 +29,7 @@ SOURCES = [
 CODE = [path for path in SOURCES if "tests" not in path.relative_to(ROOT).parts]
 PROSE = re.compile(r'"""(?:.|\n)*?"""|#.*')
 FILES = {path.name for path in [*PAGES, *SOURCES, *(ROOT / "compose").iterdir(), *(ROOT / "deploy").rglob("*")]}
-MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py", "my-config.yaml"}
+MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py", "my-config.yaml", "sft.yaml", "dpo.yaml"}
 OTHERS_OPTIONS = {
     "--set",
     "--standalone",
@@ -55,6 +55,7 @@ OTHERS_OPTIONS = {
     "--config",  # prometheus
     "--prefer-binary",  # pip
     "--logdir",  # tensorboard
+    "--output-dir",  # axolotl
     "--help",
     "--strict",
     "--scan",
@@ -62,6 +63,7 @@ OTHERS_OPTIONS = {
 }
 OTHERS_NAMES = {"ps", "scp", "exited", "run1", "run10", "_bytes", "num_train_epochs", "warmup_steps"}
 """Commands and options of other programs, a container's state, examples, and the ending of a name."""
+OTHERS_NAMES |= {"lora_mlp_kernel", "lora_qkv_kernel", "lora_o_kernel", "SoftmaxLoss"}
 
 
 @cache
