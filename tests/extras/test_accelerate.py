@@ -6,6 +6,7 @@ import decoupled_diloco
 import pytest
 import torch
 from accelerate import Accelerator
+from accelerate.state import AcceleratorState
 from lockstep import STEPS, Lockstep
 from manual_syncer import ManualSyncer
 from torch import nn
@@ -23,6 +24,7 @@ def train(address: str, rounds: Lockstep, *, prepared: bool) -> tuple[int, int]:
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE)
     x = torch.randn(200 * ROWS, 8, generator=torch.Generator().manual_seed(1))
     batches: Any = torch.utils.data.DataLoader(x, batch_size=ROWS)  # type: ignore[arg-type]
+    AcceleratorState._reset_state(reset_partial_state=True)  # other tests use different settings
     accelerator: Any = Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATED, mixed_precision="bf16")
     if prepared:
         model, optimizer, batches = accelerator.prepare(model, optimizer, batches)

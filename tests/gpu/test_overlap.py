@@ -70,4 +70,6 @@ def test_a_loop_that_runs_ahead_loses_no_more_work_and_reports_the_step_time(tmp
     summary = json.loads((tmp_path / "runs/it/summary.json").read_text())
     assert summary["tokens_merged"] / summary["tokens_reported"] >= 0.88
     for learner in summary["learners"]:
-        assert learner["inner_seconds"] / learner["local_steps"] == pytest.approx(0.2, rel=0.1)
+        # On a busy machine, a step really takes longer than the device's 0.2 s.
+        measured = float((tmp_path / f"{learner['name']}.step-seconds").read_text())
+        assert 0.9 * 0.2 <= learner["inner_seconds"] / learner["local_steps"] <= 1.1 * measured
