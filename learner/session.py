@@ -653,6 +653,7 @@ class Session:
 
         The value is extrapolated between the syncer's heartbeats. learning_rate() uses it, so that all learners
         follow the same schedule. Base your own schedule on `.fraction`, which also follows the run's `--max-time`.
+        It can decrease if the extrapolation was far too high, for example after a faster learner has crashed.
         """
         self._guard.check("progress")
         self._checks.progress_read()

@@ -255,9 +255,9 @@ class Mailbox:
             self._clock.note_merge(t, now)
 
     def counted_step(self, now: float) -> int:
-        """Return the global step that this learner has reached."""
+        """Return the global step from which the run would continue with this learner as its pacer."""
         with self._changed:
-            return self._clock.progress(now).step
+            return self._clock.counted_step(now)
 
     def deliver(self, arrivals: Sequence[Arrival], *, reset: bool = False) -> None:
         """Queue received fragments for the model. With `reset`, they are the whole model and replace local progress."""

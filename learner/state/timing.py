@@ -17,6 +17,11 @@ MERGES, MEASURED_STEPS = 8, 4
 
 If those span fewer than MEASURED_STEPS local steps, it is estimated from step times instead.
 """
+OVERSHOOT_FRACTION, OVERSHOOT_SECONDS = 0.05, 5.0
+"""An estimate of the global step is taken back if it is ahead by this fraction of the run, and by this much training.
+
+A smaller lead may come from a delayed message, so the estimate only waits for the run to catch up.
+"""
 OUTLIER = 5.0
 """A step time is capped at this multiple of the average, so that one pause is not mistaken for a slow learner."""
 
@@ -68,13 +73,17 @@ class BudgetClock:
 
 
 class RunClock:
-    """Estimates the global step between the syncer's messages. It decreases only if the model is rolled back.
+    """Estimates the global step between the syncer's messages.
 
     A global step is a step of one learner, the pacer, which simply counts its own (docs/method/overview.md).
 
     The other learners scale their own steps. If the recent merges were 24 global steps and 12 local steps apart, a
     local step is worth 2 global steps, and three of them after a merge at step 100 make about 106. Time alone adds
     nothing: while this learner evaluates, the pacer is probably evaluating too.
+
+    That estimate is wrong if the pacer has died or a step time is misleading, so it only drives this learner's
+    schedule. If this learner becomes the pacer, the run continues from `counted_step`: 103 in the example.
+    The estimate decreases only if the model is rolled back, or a merge shows that it is far too high.
 
     Attributes:
         heartbeat: The syncer's latest heartbeat.
@@ -86,11 +95,13 @@ class RunClock:
         self._is_pacer = False
         self._estimate = 0.0
         """The highest estimate of the global step so far, which keeps the reported progress from going backward."""
+        self._counted = 0.0
+        """Like `_estimate`, except that a local step is never worth more than one global step."""
         self._reported_step, self._reported_at = 0, 0.0
         """The global step from which the estimate extrapolates, and when it arrived from the syncer."""
         self._trained = 0.0
         """This learner's training since the syncer last reported a step, converted to global steps."""
-        self._local_steps = 0
+        self._local_steps = self._local_steps_at_report = 0
         self._step_size = 1.0
         """Global steps per local step."""
         self._merges: deque[tuple[int, int]] = deque(maxlen=MERGES)
@@ -106,7 +117,7 @@ class RunClock:
         is_same_syncer = heartbeat.term == previous.term
         if not is_same_syncer and any(map(lt, heartbeat.versions, previous.versions)):
             # A rollback: for example, the storage was restored from a backup.
-            self._reported_step, self._estimate = -1, 0.0
+            self._reported_step, self._estimate, self._counted = -1, 0.0, 0.0
             self._merges.clear()
 
         # A heartbeat repeats the pacer's last report, which may be older than that step plus the training since.
@@ -122,19 +133,20 @@ class RunClock:
             self._local_steps_at_heartbeat = self._local_steps
 
         if is_pacer:
-            self._estimate = max(self._estimate, heartbeat.t)
+            self._counted = max(self._counted, heartbeat.t)
 
     def note_merge(self, t: int, now: float) -> None:
         """Restart the estimate of the global step from `t`, the accurate value that comes with a merge."""
         if t >= self._reported_step:
             self._set_reported_step(t, now)
             self._merges.append((t, self._local_steps))
+        self._correct_overshoot()
 
     def count_step(self, step_seconds: float) -> None:
         """Count a step of this learner, whose steps usually take `step_seconds`."""
         self._local_steps += 1
         if self._is_pacer:
-            self._estimate += 1
+            self._counted += 1
         elif self.heartbeat is not None and self.heartbeat.pacer is not None:
             self._update_step_size(step_seconds, self.heartbeat.step_seconds)
             self._trained += self._step_size
@@ -148,7 +160,7 @@ class RunClock:
         if self.heartbeat is None or not self.heartbeat.steps:
             return False  # it has no length yet
         # After the last step, heartbeats have no pacer but still say "running" until the end is in the syncer's log.
-        reached = self._estimate if self._is_pacer else self.heartbeat.t
+        reached = self._counted if self._is_pacer else self.heartbeat.t
         return self.heartbeat.state in ("draining", "finished") or reached >= self.heartbeat.steps
 
     @property
@@ -170,12 +182,32 @@ class RunClock:
             return Progress(float(reached), heartbeat.steps, due=float(heartbeat.steps) if is_out_of_time else due)
         elapsed = now - self._reported_at if heartbeat.state == "running" else 0.0
         if not self._is_pacer:
-            step = self._reported_step + self._steps_since_report(elapsed, heartbeat.step_seconds)
-            self._estimate = min(max(self._estimate, step), heartbeat.steps - 1)  # only the pacer takes the last step
+            estimated = self._steps_since_report(elapsed, heartbeat.step_seconds)
+            counted = min(estimated, self._local_steps - self._local_steps_at_report)
+            limit = heartbeat.steps - 1  # only the pacer takes the last step
+            self._estimate = min(max(self._estimate, self._reported_step + estimated), limit)
+            self._counted = min(max(self._counted, self._reported_step + counted), limit)
+        self._estimate = max(self._estimate, self._counted)
         return Progress(float(self._estimate), heartbeat.steps, due=due)
+
+    def counted_step(self, now: float) -> int:
+        """Return the global step to report to the syncer, which adopts it if this learner is or becomes the pacer."""
+        progress = self.progress(now)
+        return progress.step if self.is_over else int(self._counted)
+
+    def _correct_overshoot(self) -> None:
+        """Lower an estimate that is far ahead of the run, where it could hold the learning rate at its final value."""
+        heartbeat = self.heartbeat
+        if heartbeat is None or not heartbeat.step_seconds:
+            return
+        known = max(self._reported_step, heartbeat.t, self._counted)
+        delayed_steps = 1 + OVERSHOOT_SECONDS / heartbeat.step_seconds
+        if self._estimate - known > max(OVERSHOOT_FRACTION * heartbeat.steps, delayed_steps):
+            self._estimate = known
 
     def _set_reported_step(self, t: int, now: float) -> None:
         self._reported_step, self._reported_at, self._trained = t, now, 0.0
+        self._local_steps_at_report = self._local_steps
 
     def _update_step_size(self, own_seconds: float, pacer_seconds: float) -> None:
         """Measure global steps per local step between the recent merges or, until there are enough, from step times.

@@ -75,14 +75,11 @@ class PaceLimit:
 
     def _raise_limit(self, senior: Member, t: int) -> None:
         """Set the highest global step that others may claim until the oldest learner, `senior`, reports again."""
-        if senior is self.senior:
-            # After an outage, one report covers many steps, and the others have taken as many.
-            reached, taken = t, senior.local_steps - self._senior_steps
-        else:
-            # There is no earlier report to compare with, so trust the senior's own estimate of the global step.
-            reached, taken = max(t, senior.claimed_step), 0
+        # After an outage, one report covers many steps, and the others have trained for as long. A new senior has no
+        # earlier report to compare with, but it has added its steps to the last global step that it knew.
+        taken = senior.local_steps - self._senior_steps if senior is self.senior else senior.claimed_step - t
         expected = HEARTBEAT_SECONDS / (senior.step_seconds or UNTIMED_STEP_SECONDS)
-        self._max_step = reached + MAX_SPEEDUP * max(taken, expected) + SPARE_STEPS
+        self._max_step = t + MAX_SPEEDUP * max(taken, expected) + SPARE_STEPS
         self.senior, self._senior_steps = senior, senior.local_steps
 
     def _is_too_fast(self, member: Member, senior: Member) -> bool:

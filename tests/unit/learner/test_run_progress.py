@@ -34,7 +34,7 @@ def test_progress_moves_between_heartbeats_by_steps_of_the_typical_length() -> N
     assert clock.progress(51.0).fraction == 0.12
 
 
-def test_progress_waits_when_no_step_is_taken_and_never_goes_back() -> None:
+def test_progress_waits_when_no_step_is_taken_and_keeps_a_small_lead() -> None:
     clock = RunClock()
     clock.receive(heartbeat(), 50.0)
     assert clock.progress(1000.0).exact == 10.0
@@ -45,7 +45,19 @@ def test_progress_waits_when_no_step_is_taken_and_never_goes_back() -> None:
     assert clock.progress(1000.0).exact == 14.0
 
 
-def test_progress_goes_back_only_with_the_model() -> None:
+def test_a_false_step_time_at_the_start_does_not_end_the_run() -> None:
+    clock = RunClock()
+    clock.receive(heartbeat(t=0, step_seconds=0.001), 0.0)
+    clock.count_step(1.0)
+    assert clock.counted_step(1.0) == 1
+    clock.receive(heartbeat(t=1, step_seconds=1.0, pacer=("b", 1)), 1.0, is_pacer=True)
+    clock.count_step(1.0)
+    assert (clock.counted_step(2.0), clock.is_over) == (2, False)
+    clock.note_merge(1, 2.0)
+    assert clock.progress(2.0).step == 2
+
+
+def test_progress_goes_back_with_the_model() -> None:
     clock = RunClock()
     clock.receive(heartbeat(t=50, versions=(5,)), 0.0)
     assert clock.progress(0.0).step == 50

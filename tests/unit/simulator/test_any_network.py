@@ -40,6 +40,7 @@ def test_nothing_published_is_undone_by_syncer_kills_on_any_network(seed: int, t
 @pytest.mark.timeout(0)
 @settings(max_examples=examples(10))
 @given(st.integers(0, 2**32))
+@example(4).via("the first step time of the run is tiny and false")
 @example(27).via("a joiner reports a tiny step time")
 @example(33).via("an uplink stalls for the whole run")
 def test_healthy_learners_keep_their_pace_beside_a_faulty_one(seed: int) -> None:

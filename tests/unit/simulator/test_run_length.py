@@ -246,3 +246,25 @@ def test_nobody_trains_past_the_end_during_a_syncer_outage(pacer_steps: int) -> 
     run.network.at(4, partial(run.network.kill_syncer, 20))
     assert run.finish(other) == pytest.approx([100] * 4, abs=8)
     assert other.session.local_steps == pytest.approx(100, abs=8)
+
+
+def test_steps_that_a_fast_pacer_never_took_are_not_counted() -> None:
+    run = Run(2, storage=VirtualStorage(0.01))
+    fast = run.add("a", ScriptLength(steps=150), lambda me: me.train(0.1, range(50)))
+    slow = run.add("b", ScriptLength(steps=150), lambda me: me.train(1.0))
+    run.network.at(5, partial(run.network.kill_syncer, 20))
+    run.finish(slow)
+    assert fast.session.local_steps + slow.session.local_steps == pytest.approx(150, rel=0.15)
+    assert slow.progress[-50:] == list(range(100, 150))
+
+
+def test_a_slow_second_step_does_not_hold_the_schedule_at_its_end() -> None:
+    def recompiling(me: Learner) -> None:
+        me.train(0.5, range(1))
+        me.spend(40)
+        assert me.train(0.5, range(40)).progress.step == pytest.approx(steady.session.local_steps, abs=4)
+
+    run = Run(2, sync_every=12)
+    steady = run.add("a", ScriptLength(200), lambda me: me.train(0.5))
+    run.add("b", ScriptLength(200), recompiling)
+    run.finish(steady)
