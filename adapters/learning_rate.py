@@ -95,7 +95,7 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
 def _options(scheduler: Any) -> Callable[[int], Sequence[dict[str, Any]]] | None:
     """Return a function that maps a step to the scheduled options of each parameter group.
 
-    The function must be called with non-decreasing steps. Returns None if the schedule depends on more than the step.
+    Going back replays the schedule from its start. Returns None if the schedule depends on more than the step.
     """
     if isinstance(scheduler, LambdaLR):
         functions = list(zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True))
@@ -109,6 +109,8 @@ def _options(scheduler: Any) -> Callable[[int], Sequence[dict[str, Any]]] | None
         _rewind(ahead)
 
     def after(step: int) -> Sequence[dict[str, Any]]:
+        if step < ahead.last_epoch:  # the run's progress was overestimated, or the model was rolled back
+            _rewind(ahead)
         while ahead.last_epoch < step:
             ahead.step()
         return [{name: each[name] for name in _SCHEDULED if name in each} for each in ahead.optimizer.param_groups]

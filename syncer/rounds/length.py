@@ -79,7 +79,9 @@ class PaceLimit:
         # earlier report to compare with, but it has added its steps to the last global step that it knew.
         taken = senior.local_steps - self._senior_steps if senior is self.senior else senior.claimed_step - t
         expected = HEARTBEAT_SECONDS / (senior.step_seconds or UNTIMED_STEP_SECONDS)
-        self._max_step = t + MAX_SPEEDUP * max(taken, expected) + SPARE_STEPS
+        # The limit is never lowered, because the others may return from an outage later than the senior.
+        granted = self._max_step if math.isfinite(self._max_step) else t
+        self._max_step = max(granted, t + MAX_SPEEDUP * max(taken, expected) + SPARE_STEPS)
         self.senior, self._senior_steps = senior, senior.local_steps
 
     def _is_too_fast(self, member: Member, senior: Member) -> bool:

@@ -45,10 +45,11 @@ def options(of: torch.optim.Optimizer) -> list[float]:
     return [option for group in of.param_groups for option in (group["lr"], *group["betas"])]
 
 
+@pytest.mark.parametrize("first_estimate", [0.0, 0.99])
 @pytest.mark.parametrize("schedule", FOLLOWED.values(), ids=FOLLOWED)
-def test_a_schedule_follows_the_run(schedule: Callable[[Any], Any]) -> None:
+def test_a_schedule_follows_the_run(schedule: Callable[[Any], Any], first_estimate: float) -> None:
     here, alone = optimizer(), optimizer()
-    session = session_at(0.0)
+    session = session_at(first_estimate)
     set_rates, expected = follow_run(schedule(here), session, STEPS), schedule(alone)
     assert set_rates is not None
     for step in range(STEPS):

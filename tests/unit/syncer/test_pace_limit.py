@@ -80,7 +80,7 @@ def test_a_fast_pacer_keeps_its_steps_of_an_outage_beside_a_slow_senior() -> Non
     before, pacer = h.rounds.clock.t, h.workers["key-0"]
     state, h.rounds = json.loads(json.dumps(h.rounds.to_json())), Rounds(h.rounds.settings, SIZES, term=2)
     h.rounds.resume(state, h.now)
-    for worker, steps in ((h.workers["honest"], 30), (pacer, 300)):
+    for worker, steps in ((h.workers["honest"], 30), (h.workers["honest"], 31), (pacer, 300)):
         h.rounds.join(*worker.who, h.now)
         h.rounds.heartbeat(replace(worker.heartbeat(), t=before + steps), h.now)
     assert h.rounds.clock.t == before + 300
