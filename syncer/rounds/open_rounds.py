@@ -187,7 +187,11 @@ class OpenRounds:
             closes_at = self._grace_deadline(call, tally, now, is_complete=is_complete)
             if is_complete or now >= closes_at:
                 yield self._close(call, tally)
-        elif self._gives_up(call, tally, now):
+            return
+
+        # A round can lose its quorum, as when an idle learner leaves. Its deadline is then the retry again.
+        call.quorum_at = call.closes_at = None
+        if self._gives_up(call, tally, now):
             yield from self._close_below_quorum(call, tally)
         elif now >= call.retry_at(self.attempt_seconds()):
             # If enough learners are there, they must be slower than expected, so give them twice as long.

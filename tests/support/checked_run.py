@@ -122,7 +122,7 @@ class CheckedNetwork(VirtualNetwork):
         config = SyncerConfig(settings=schedule.settings, task=None, broker="tcp://virtual:1", directory=Path())
         self._troubled = TroubledPath.of(schedule)
         self._published: dict[object, object] = {}
-        self._published_step = 0
+        self._published_step = self._busy_ticks = 0
         self._rounds: dict[tuple[int, int], ClosedRound] = {}
         """(fragment, base version) -> the round that was computed last. Any earlier one was lost with its syncer."""
         storage = VirtualStorage(schedule.storage_seconds) if schedule.kills else None
@@ -133,6 +133,12 @@ class CheckedNetwork(VirtualNetwork):
             self.at(at, partial(self.kill_syncer, seconds))
         for at, seconds in schedule.storage_outages:
             self.at(at, partial(setattr, storage, "away_until", at + seconds))
+
+    def _tick(self) -> None:
+        super()._tick()
+        # Virtual time stands still while the syncer is busy, so without this rule the test would hang.
+        self._busy_ticks = 0 if self.syncer.idle_seconds(self.now, self.now) else self._busy_ticks + 1
+        assert self._busy_ticks < 1000, f"the syncer does not busy-wait: at {self.now:.1f} s"
 
     def _merged(self, closed: ClosedRound, result: MergeResult | MergeFailed) -> None:
         self._rounds[closed.call.fragment, closed.call.version] = closed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -122,6 +123,19 @@ def test_a_slower_learner_is_waited_for_within_the_grace_window_but_the_window_d
         for worker in h.workers.values():
             h.hear(worker)
     assert waited <= 2.1
+
+
+def test_a_round_that_has_lost_its_quorum_does_not_keep_the_syncer_busy() -> None:
+    h = driven(3, quorum=2, grace_seconds=0.1)
+    p, idle = h.open_one(), h.workers["w1"]
+    h.answer(h.workers["w0"], p)
+    h.rounds.heartbeat(replace(idle.heartbeat(), remaining=()), h.now)
+    h.tick()
+    closes_at = h.rounds.open.calls[p].closes_at
+    assert closes_at is not None
+    h.rounds.left(idle.who, idle.steps, idle.heartbeat().tokens)
+    assert not of(h.tick(closes_at - h.now + 0.01), ClosedRound)
+    assert h.rounds.next_deadline(h.now) > h.now
 
 
 def test_below_the_quorum_nothing_is_merged_and_old_captures_are_dropped_at_each_attempt() -> None:
