@@ -2,7 +2,7 @@
 
 It uses the Trainer's hooks where one exists. They cannot see a batch, an error or the Trainer itself, add an epoch, or
 enclose an evaluation. So attach() hands the Trainer to the callback, which wraps a few methods of that instance. Some
-of them are private, which is why the supported versions of transformers are bounded.
+of them are private and may change in any release, so the callback checks that they exist, and that they are called.
 """
 
 from __future__ import annotations
@@ -27,12 +27,11 @@ from ..learner.arguments import launcher_options
 from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, is_stream, reseed_loader, reseed_process
-from .training import Training, copy_number, with_outside_parameters, wrap
+from .training import Training, copy_number, require_names, unsupported, with_outside_parameters, wrap
 
 if find_spec("transformers") is None:
     raise MissingLibrary.of(__name__, "transformers[torch]>=5.6", extra="huggingface")
 
-import transformers
 from transformers import DefaultFlowCallback, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
@@ -75,11 +74,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     @outcome.records_errors
     def train(self, trainer: Any, train: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run the Trainer's original `train` method as a learner of the run, and close the session if it fails."""
-        if missing := [name for name in (*self._wrappers, "_init_training_state") if not hasattr(trainer, name)]:
-            raise SettingError(
-                f"transformers {transformers.__version__} is not supported, because its Trainer has no {missing[0]}(); "
-                "install transformers>=5.6,<6"
-            )
+        require_names("transformers", trainer, [*self._wrappers, "_init_training_state", "_push_from_checkpoint"])
         if getattr(self, "_trainer", None) is not trainer:
             # Never undone, because scripts push their model after train() has returned.
             trainer.push_to_hub = partial(self._push_model, trainer.push_to_hub)
@@ -92,7 +87,10 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         try:
             with ExitStack() as cleanup:
                 wrap(cleanup, trainer, "_init_training_state", self._cap_resumed_epoch)
-                return train(*args, **kwargs)
+                result = train(*args, **kwargs)
+            if hasattr(self, "_training") and "on_train_end" not in self._training.called:
+                raise unsupported("transformers", "it has ended without calling on_train_end()")
+            return result
         except BaseException as error:
             if hasattr(self, "_training"):
                 self._training.close(error)
@@ -147,6 +145,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         state.compute_steps(args, self.session.progress.steps)  # intervals that are given as fractions
 
         seed = self.session.data_seed
+        training.compare_rows(train_dataloader)
         reseed_loader(train_dataloader, seed)
         self._shares_rows = training.share_rows(train_dataloader)
         if is_stream(train_dataloader):
@@ -175,6 +174,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._reseed_if_resumed()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        if state.global_step == self._resumed_step + 2:  # by now, the loop has completed one iteration
+            self._check_wrappers()
         loss = None
         self._loss_steps += 1
         if self._loss_steps >= min(state.logging_steps or LOSS_STEPS, LOSS_STEPS):
@@ -199,6 +200,18 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
                 values["eval_objective"] = values.pop("eval_loss")
             if values:
                 self._training.log(values)
+
+    def _check_wrappers(self) -> None:
+        """Raise SettingError or warn if the Trainer's loop bypasses the wrapped methods."""
+        called = self._training.called
+        for name in ("get_batch_samples", "_maybe_log_save_evaluate"):
+            if name not in called:
+                raise unsupported("transformers", f"its loop does not call {name}()")
+        # A subclass with its own loop skips these, but still saves the right weights.
+        effects = {"_run_epoch": "it may stop before the run ends", "training_step": "the run cannot watch its loss"}
+        if skipped := [f"{name}(), so {effect}" for name, effect in effects.items() if name not in called]:
+            message = f"this Trainer's loop does not call {', nor '.join(skipped)}; evaluate the final model"
+            self._training.warn("hooks_not_called", message)
 
     def _log(self, log: Callable[..., None], logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         log(logs | self.session.run_metrics if "loss" in logs else logs, *args, **kwargs)

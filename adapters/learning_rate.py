@@ -20,11 +20,8 @@ from torch.optim.lr_scheduler import (
     SequentialLR,
 )
 
-from ..common.log import get_logger
 from ..learner.lr_scaling import find_peak, schedule_fraction
 from ..learner.session import Session
-
-log = get_logger("learner")
 
 SAMPLES = 1000
 """The number of points at which a learning rate schedule is tabulated, in order to delay its decay.
@@ -37,7 +34,7 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
     """Set the learning rate to what the script would use at the run's progress.
 
     As with Session.learning_rate(), the rate also warms up after a mid-run join, and decays later if learners share
-    the epochs. A schedule that depends on more than its step is left as it is, with a warning.
+    the epochs. A schedule that depends on more than its step is left as it is.
 
     Args:
         scheduler: The script's scheduler.
@@ -51,7 +48,6 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
     """
     options_after, preview = _options(scheduler), _options(scheduler)
     if options_after is None or preview is None or math.isinf(period):
-        log.warning("schedule_is_local", learner=session.name, schedule=type(scheduler).__name__, message=_LOCAL)
         return None
     step, factor = 0, 1.0
     scheduled: Sequence[dict[str, Any]] = ()
@@ -145,7 +141,3 @@ def _without_weights(optimizer: Optimizer) -> Optimizer:
 
 _SCHEDULED = ("lr", "betas", "momentum")
 """The optimizer options that torch's schedulers change."""
-_LOCAL = (
-    "the learning rate follows this learner's own steps instead of the run, so learners that joined at different "
-    "times use different rates; use a schedule that depends only on the step, and let the trainer step it"
-)

@@ -21,7 +21,7 @@ from ..learner.arguments import launcher_options
 from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, reseed_loader
-from .training import Training, copy_number, with_outside_parameters
+from .training import Training, copy_number, require_names, unsupported, with_outside_parameters
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -33,6 +33,25 @@ if not LIBRARIES:
 IMPORTED = [name for name in LIBRARIES if name in sys.modules]
 _COPY_KEY = "diloco_copy"
 """The checkpoint key that records which of the learners of `diloco up` (1, 2, ...) saved the checkpoint."""
+_TRAINER_NAMES = (
+    "fit_loop.on_run_end",
+    "fit_loop._combined_loader.flattened",
+    "fit_loop._data_fetcher",
+    "fit_loop.epoch_loop._batches_that_stepped",
+    "_logger_connector.metrics",
+    "_logger_connector.should_update_logs",
+)
+_CALLBACK_NAMES = {
+    "ModelCheckpoint": (
+        "_should_skip_saving_checkpoint",
+        "_monitor_candidates",
+        "_every_n_train_steps",
+        "_save_topk_checkpoint",
+        "_save_last_checkpoint",
+    ),
+    "WeightAveraging": ("_average_model",),
+}
+"""The private names that this module uses. They are checked at the start, as some are only needed at the end."""
 
 
 class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBRARIES)):  # type: ignore[misc]
@@ -77,13 +96,18 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 "StochasticWeightAveraging would replace the run's schedule and weights with this learner's own; "
                 "remove it, or use WeightAveraging"
             )
+        require_names(_package(trainer), trainer, _TRAINER_NAMES)
+        for kind, names in _CALLBACK_NAMES.items():
+            for each in _callbacks(trainer, kind):
+                require_names(_package(trainer), each, names)
         epoch_steps = trainer.num_training_batches
         if math.isfinite(epoch_steps):
             epoch_steps = math.ceil(epoch_steps / trainer.accumulate_grad_batches)
         # With several processes, Lightning repeats SIGTERM, which would count as a second signal.
         handles_sigterm = trainer.world_size == 1 and threading.current_thread() is threading.main_thread()
         options = _length(trainer, epoch_steps) | {"leave_on_sigterm": handles_sigterm}
-        options["dataset_size"] = count_rows(trainer.fit_loop._combined_loader.flattened)  # noqa: SLF001
+        loaders = trainer.fit_loop._combined_loader.flattened  # noqa: SLF001
+        options["dataset_size"] = count_rows(loaders)
         options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
         self._training = training = Training(model, trainer.optimizers, trainer.global_step, options)
@@ -95,6 +119,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             period = each.frequency * (1 if each.interval == "step" else epoch_steps)
             training.follow(each.scheduler, period if pl_module.automatic_optimization else math.inf)
         training.report_copies(trainer.callbacks)
+        training.compare_rows(loaders[0])
         if self._reseed(trainer) or any(_has_fresh_workers(each, trainer) for each in self._loaders.flattened):
             self._loaders.reset()  # workers are seeded when they start, and persistent ones would never restart
             iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - it has already begun to read in the old order
@@ -174,6 +199,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self.session is None:
             raise SettingError("this Trainer had no steps to take; raise max_steps or max_epochs, or give it batches")
+        if "on_run_end" not in self._training.called:
+            raise unsupported(_package(trainer), "it has ended without calling fit_loop.on_run_end()")
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         if isinstance(exception, SystemExit) and exception.code is None and trainer.received_sigterm:
@@ -272,7 +299,7 @@ def callback_of(trainer: Trainer) -> DilocoCallback | None:
 
 def install(trainer: Trainer, callback: DilocoCallback) -> None:
     """Add the callback, unless the Trainer has it. Lightning requires checkpoint callbacks to come last."""
-    package = next(name for cls in type(trainer).__mro__ if (name := cls.__module__.partition(".")[0]) in LIBRARIES)
+    package = _package(trainer)
     if TorchVersion(version := import_module(package).__version__) < "2.4":
         raise SettingError(f"{package} {version} is not supported; install {package}>=2.4")
     if callback not in trainer.callbacks:
@@ -316,6 +343,10 @@ class _Limits:
     def restore(self) -> None:
         self._loop.epoch_loop.max_steps, self._loop.max_epochs = self._max_steps, self._max_epochs
         self._loop.epoch_loop.min_steps, self._loop.min_epochs = self._min_steps, self._min_epochs
+
+
+def _package(trainer: Trainer) -> str:
+    return next(name for cls in type(trainer).__mro__ if (name := cls.__module__.partition(".")[0]) in LIBRARIES)
 
 
 def _has_fresh_workers(loader: Any, trainer: Trainer) -> bool:

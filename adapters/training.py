@@ -9,12 +9,14 @@ import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from importlib import import_module
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DistributedSampler
+from torch.utils.data import DistributedSampler, IterableDataset
 
 from ..common.config import COPY_VARIABLE
 from ..common.errors import RunStopped, SettingError
@@ -26,7 +28,7 @@ from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.model.tensors import WithParameters
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
-from .batches import limit_prefetch, main_input, plain_batch_sampler, reseed_process
+from .batches import count_rows, limit_prefetch, main_input, plain_batch_sampler, reseed_process
 from .learning_rate import follow_run
 
 log = get_logger("learner")
@@ -45,6 +47,24 @@ def wrap(cleanup: ExitStack, owner: Any, method: str, wrapper: Callable[..., Any
     else:
         cleanup.callback(delattr, owner, method)
     setattr(owner, method, partial(wrapper, original))
+
+
+def unsupported(library: str, problem: str) -> SettingError:
+    """Return the error for a Trainer that lacks or skips a private name that the adapter relies on."""
+    return SettingError(
+        f"this Trainer cannot join a run with {library} {import_module(library).__version__}, because {problem}, so "
+        f"it could save the wrong weights; upgrade decoupled-diloco, or install a version of {library} that "
+        "docs/train/trainers.md lists as tested"
+    )
+
+
+def require_names(library: str, owner: object, names: Iterable[str]) -> None:
+    """Raise SettingError unless `owner` has these dotted attributes, rather than fail when training has ended."""
+    for name in names:
+        try:
+            attrgetter(name)(owner)
+        except AttributeError:
+            raise unsupported(library, f"its {type(owner).__name__} has no {name}") from None
 
 
 def with_outside_parameters(model: nn.Module, optimizer: Optimizers, trainer: Any) -> nn.Module:
@@ -79,6 +99,10 @@ class Training:
         self._copy = copy_number()
         check_first_training(options["address"])
         self.session = session = join(model, optimizer, **options)
+        self._warnings = session._warnings  # noqa: SLF001
+        self._warnings.rewordings = _FOR_TRAINERS
+        self.called: set[str] = set()
+        """The names of the wrapped methods that the trainer has called."""
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""
         self._sampler_cleanup = self.cleanup.enter_context(ExitStack())
@@ -106,17 +130,29 @@ class Training:
 
     def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
         """Until close(), call `wrapper(original, ...)` in place of one object's method."""
-        wrap(self.cleanup, owner, method, wrapper)
+
+        def note_call(*args: Any, **kwargs: Any) -> Any:
+            self.called.add(method)
+            return wrapper(*args, **kwargs)
+
+        wrap(self.cleanup, owner, method, note_call)
 
     def follow(self, scheduler: Any, period: float = 1) -> None:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
         self._has_scheduler = True
         if (set_rates := follow_run(scheduler, self.session, self._script_steps, period)) is not None:
             self._schedules.append(set_rates)
+        else:
+            self.warn("schedule_is_local", _LOCAL_SCHEDULE.format(type(scheduler).__name__))
 
     def set_rates(self, *, advance: bool = True) -> None:
         for set_rates in self._schedules:
             set_rates(advance=advance)
+
+    def compare_rows(self, loader: Any) -> None:
+        """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
+        if count_rows([loader]) and not isinstance(loader.dataset, IterableDataset):
+            self.session._compare_rows(loader.dataset, loader)  # noqa: SLF001
 
     def share_rows(self, loader: Any) -> bool:
         """Until close(), make `loader` read the rows that the run assigns to this learner.
@@ -227,12 +263,34 @@ class Training:
         return str(directory)
 
     def warn(self, event: str, message: str) -> None:
-        log.warning(event, learner=self.session.name, message=message)
+        self._warnings.warn(event, message)
 
     def _sample(self) -> list[Tensor]:
         return [sample_of(each.detach(), 16).cpu() for each in self._model.parameters() if each.requires_grad]
 
 
+_FOR_TRAINERS = {
+    "rows_not_shared": (
+        "the run cannot divide the rows of this Trainer's sampler among the learners, so an epoch repeats some rows "
+        "and misses others (a quarter or more with two learners); to visit every row, use the default random sampler, "
+        "without grouping by length, or give each learner its own part of the data and pass --private-data"
+    ),
+    "rows_miscounted": (
+        "the Trainer draws a very different number of rows per step than its batch size implies, so the run's length "
+        "and its passes are wrong; give the length in steps instead of epochs"
+    ),
+    "lr_not_scaled": (
+        "each learner takes only part of the script's steps, so its learning rate schedule is cut off before it has "
+        "decayed; use a schedule that depends only on the step, or give the length in steps instead of epochs"
+    ),
+    "steps_skipped": "the Trainer skips many optimizer steps, and their work is not merged; try bf16 instead of fp16",
+    "no_tokens": "several batches in a row had no tokens, so they were not merged; check the data and its masks",
+}
+"""Replacements for the warnings whose usual advice is to call the session, which a Trainer's user does not have."""
+_LOCAL_SCHEDULE = (
+    "{} follows this learner's own steps instead of the run, so learners that joined at different times use different "
+    "learning rates; use a schedule that depends only on the step, and let the trainer step it"
+)
 _ONE_CALL = "a run covers one call to train() or fit(), so start a separate run for each stage or fold"
 _RESUME_LOCAL = "if this learner has trained before, resume it from its own checkpoint"
 _RESUMED = (

@@ -251,7 +251,7 @@ def _run_learner(context: click.Context, command: tuple[str, ...], options: dict
         accepted = (*target, *ScriptOptions.types(), "join_timeout_seconds")  # `diloco join` itself waits for the hub
         reject_options([name for name in options if name not in accepted], _BUILT_IN_ONLY)
         given = {variable(name): str(options[name]) for name in target if options[name]}
-        given |= ScriptOptions.of(options).script_environment()
+        given |= ScriptOptions.of(options).script_environment(options["run"])
         if isinstance(key := options["key"], KeyText):
             given[variable("key")] = os.fsdecode(key.content)
         return run_learner_command(command, given)

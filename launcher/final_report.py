@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import shlex
 import shutil
@@ -17,11 +18,13 @@ from rich.table import Table
 
 from ..common.config import OUT_OF_TIME, LearnerConfig, check_bounds
 from ..common.errors import DilocoError, PeerLost, SettingError
+from ..common.files import write_text
 from ..common.log import get_logger
 from ..common.printable import first_names, printable
 from ..common.process.stdio import echo
 from ..common.run.evaluation import EVALUATOR, Evaluation, from_evaluator, is_evaluation_loss
 from ..common.run.folder import REPORTED_PART, RunFolder, display_path
+from ..common.run.metrics import RunMetrics
 from ..common.units import bit_rate, rounded_time
 from ..monitor.alerts import advice_alerts, describe_early_end
 from ..monitor.checkpoints import read_checkpoints
@@ -82,6 +85,10 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
     console.print(rows)
     if worth := describe_worth(status.metrics):
         console.print(f"{worth}.", style="bold", soft_wrap=True)
+    show_warnings(status, console)
+
+
+def show_warnings(status: RunStatus, console: PlainConsole) -> None:
     for alert in advice_alerts(status.metrics, status.learners):
         console.print(f"warning: {alert.message}", style="yellow", soft_wrap=True)
 
@@ -137,8 +144,18 @@ def save_report(folder: RunFolder, console: PlainConsole) -> None:
     """Write the report of a run that has ended. A failure is only printed, since the run's results are saved."""
     try:
         write_report(RunSource.of_summary(folder))
-    except SettingError as error:
+        _save_verdict(folder)
+    except (SettingError, OSError) as error:
         console.print(f"no report: {error}", soft_wrap=True)
+
+
+def _save_verdict(folder: RunFolder) -> None:
+    """Add any warning about the loss to summary.json. The syncer cannot, as it may exit before the last evaluation."""
+    view, summary = RunView(RunSource.of_summary(folder)), folder.summary()
+    view.read()
+    if summary and (alert := view.verdict.alert):
+        summary["warnings"] = {**RunMetrics.read(summary).warnings, "loss": alert.message}
+        write_text(folder.path / "summary.json", json.dumps(summary, indent=1) + "\n")
 
 
 def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) -> None:

@@ -126,7 +126,7 @@ def _launch_script(prepared: Prepared, command: Command, name: str, gpus: list[s
         outcome.VARIABLE: str(outcomes),
         "PYTHONUNBUFFERED": "1",
         "OMP_WAIT_POLICY": os.environ.get("OMP_WAIT_POLICY", "PASSIVE"),
-        **config.script_environment(),
+        **config.script_environment(prepared.setup.settings.run),
         **_access(prepared, name),
     }
     if gpus or config.device == "cpu":

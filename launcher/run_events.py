@@ -51,7 +51,7 @@ class RunEvents:
                 case "left_before_start":
                     self.external_learners.discard(name)
                     notes.append(str(event.get("message")))
-                case "data_differs":
+                case "data_differs" | "rows_differ":
                     notes.append(f"warning: {event.get('message')}")
                 case "left" | "lost":
                     self.external_learners.discard(name)

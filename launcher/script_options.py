@@ -32,9 +32,11 @@ class ScriptOptions(Settings):
         super().__post_init__()
         self._arguments()
 
-    def script_environment(self) -> dict[str, str]:
-        """Return the variables to add to the command's environment."""
-        return {
+    def script_environment(self, run: str = "") -> dict[str, str]:
+        """Return the variables to add to the command's environment. `run` is the run's name, if it is known."""
+        # Each learner opens its own W&B run. A group that the script passes to wandb.init() takes precedence.
+        group = {"WANDB_RUN_GROUP": os.environ.get("WANDB_RUN_GROUP") or run} if run else {}
+        return group | {
             "PYTHONPATH": os.pathsep.join(filter(None, [str(AUTOLOAD), os.environ.get("PYTHONPATH")])),
             JOIN_OPTIONS_VARIABLE: json.dumps(self._arguments()),
         }

@@ -27,7 +27,14 @@ from ..monitor.watch import Display, open_display
 from ..recipes.options import is_hub_dataset
 from .config import UpConfig
 from .dashboard import Dashboard
-from .final_report import evaluate_final_model, save_final_folder, save_report, show_results, show_verdict
+from .final_report import (
+    evaluate_final_model,
+    save_final_folder,
+    save_report,
+    show_results,
+    show_verdict,
+    show_warnings,
+)
 from .hub import invitation_for
 from .ports import port_of
 from .preflight import Prepared, prepare
@@ -253,6 +260,7 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
         console.print("stopped before training began; the run's folder was removed")
     else:
         save_report(folder, console)
+        show_warnings(final, console)
         show_verdict(RunSource.of_summary(folder), console)
         if names := ", ".join(supervisor.killed_learners):
             warning = f"warning: {names} did not exit in time after SIGTERM, so their latest steps may not be merged"

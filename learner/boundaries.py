@@ -26,6 +26,10 @@ FORGIVEN_AFTER_STEPS = 100
 """A learner has diverged if it produces non-finite values again within this many steps of a reset."""
 IDLE_SECONDS = 0.02
 """Interval at which a learner that waits for the final model checks for the syncer's requests for deltas."""
+_NOT_FINITE = (
+    "the loss or the parameters became NaN or infinite, so this learner dropped its unmerged work and continued from "
+    "the global model; check the learning rate and the data"
+)
 _EARLY = (
     "the run continues without this learner, whose model holds local weights. If your own script needs the final "
     "model, train until session.step() returns False, or call session.finish() when the data runs out"
@@ -193,7 +197,7 @@ class BoundaryHandler:
                 f"{step - self._last_reset_step} steps after a reset to the global model; lower the inner learning rate"
                 + (", or start the run with --compensation off" if is_scaled else "")
             )
-        log.warning("not_finite", learner=name, local_steps=step, loss=self._recorder.losses.value)
+        self._checks.warnings.warn("not_finite", _NOT_FINITE, local_steps=step, loss=self._recorder.losses.value)
         self._is_resetting = True
         self._link.mailbox.request_reset()
         self._link.wake()

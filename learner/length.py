@@ -17,6 +17,7 @@ from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.net.auth_keys import Key
 from ..common.net.messages import SyncerHeartbeat
+from .checks.model_warnings import ModelWarnings
 
 log = get_logger("learner")
 
@@ -70,7 +71,13 @@ def script_length(
 
 
 def announce_length(
-    learner: str, length: ScriptLength, heartbeat: SyncerHeartbeat, settings: RunSettings, *, has_hash: bool
+    learner: str,
+    length: ScriptLength,
+    heartbeat: SyncerHeartbeat,
+    settings: RunSettings,
+    warnings: ModelWarnings,
+    *,
+    has_hash: bool,
 ) -> None:
     """Log the run's length, with a warning if the script implies a different one."""
     learners = max(1, heartbeat.starters)
@@ -80,7 +87,7 @@ def announce_length(
     if heartbeat.job is not None:
         message = heartbeat.job.describe(learners, settings.compensation)
         log.info("run_length", learner=learner, steps=heartbeat.steps, message=message)
-        _compare_with_job(learner, length, heartbeat.job, is_built_in=has_hash and bool(heartbeat.task))
+        _compare_with_job(warnings, length, heartbeat.job, is_built_in=has_hash and bool(heartbeat.task))
     elif length.steps:
         if has_hash and length.in_epochs:  # the run does not share the epochs, so the other hashes may differ
             length = length._replace(shared_data=False)
@@ -101,16 +108,16 @@ def announce_length(
                 "applies, and a schedule that follows the run's progress is scaled to it"
             )
             log.warning("length_differs", learner=learner, message=message)
-    elif length.in_epochs:
+    elif length.in_epochs and heartbeat.steps == RunSettings.steps:  # any other length was chosen by the user
         message = (
             f"the number of steps in an epoch is unknown, so the run ends after {heartbeat.steps} global steps, or "
             "earlier if all learners are out of data; to change that, give the script or the run (--steps) a length "
             "in steps"
         )
-        log.warning("length_unknown", learner=learner, message=message)
+        warnings.warn("length_unknown", message)
 
 
-def _compare_with_job(learner: str, length: ScriptLength, job: Job, *, is_built_in: bool) -> None:
+def _compare_with_job(warnings: ModelWarnings, length: ScriptLength, job: Job, *, is_built_in: bool) -> None:
     epochs = length.steps * (length.epochs_per_step or job.epochs / job.steps)
     if length.shared_data and job.rows and length.dataset_size not in (0, job.rows):
         if is_built_in:  # the syncer sends a notice, whose advice is not about scripts
@@ -118,15 +125,15 @@ def _compare_with_job(learner: str, length: ScriptLength, job: Job, *, is_built_
         message = (
             f"this learner's dataset has {length.dataset_size} rows, but the run's has {job.rows}, so this learner's "
             "steps are merged but do not shorten the run; give all learners the same data, use --steps, or pass "
-            "shared_data=False in all scripts"
+            "--private-data (shared_data=False) to all of them"
         )
-        log.warning("dataset_size_differs", learner=learner, message=message)
+        warnings.warn("dataset_size_differs", message)
     elif epochs and not math.isclose(epochs, job.epochs, rel_tol=0.01):
         message = (
             f"this script implies {epochs:.4g} epochs, but the run has {job.epochs:.4g}; the run's length applies, and "
             "a schedule that follows the run's progress is scaled to it"
         )
-        log.warning("length_differs", learner=learner, message=message)
+        warnings.warn("epochs_differ", message)
 
 
 def shares_rows(rows: int, length: ScriptLength, job: Job | None) -> bool:

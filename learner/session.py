@@ -50,6 +50,7 @@ from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
 from .checks.loaded_weights import LoadedWeights
 from .checks.model_warnings import ModelWarnings
+from .checks.row_sample import sample_rows
 from .checks.shared_epochs import SharingCheck
 from .checks.site_buffers import SiteBufferCheck
 from .checks.step_checks import StepChecks
@@ -87,7 +88,7 @@ _REPLACED = (
     "such as an EMA teacher, after join()"
 )
 _DISCARDED = (
-    "this model appears to have held loaded or trained weights, and join() replaced them with the run's. That is "
+    "this model appears to have held loaded or trained weights, and joining replaced them with the run's. That is "
     "expected when a learner resumes; to train from your weights instead, start a new run with this learner first"
 )
 _LOCAL = "the run does not store {}; save them with your model, and load them when this learner restarts"
@@ -287,12 +288,18 @@ def join(
     # No warning for a late joiner that loaded the run's initial checkpoint: it loses nothing.
     is_superseded = any(session.versions) and loaded.id == joined.weights_id
     is_first_rank = mesh is None or mesh.rank == 0
+    warnings = session._warnings  # noqa: SLF001
     if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
-        log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
+        if any(session.versions):  # most likely a learner that resumes, which does not concern the summary
+            log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
+        else:
+            warnings.warn("weights_replaced", _DISCARDED, first=first)
     if is_first_rank and (kept := [entry.name for entry in all_entries if entry.is_local]):
         log.info("local_tensors", learner=session.name, message=_LOCAL.format(first_names(kept)))
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
-        announce_length(session.name, length, link.mailbox.heartbeat, session.settings, has_hash=bool(data_hash))
+        announce_length(
+            session.name, length, link.mailbox.heartbeat, session.settings, warnings, has_hash=bool(data_hash)
+        )
     if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
         sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
     return session
@@ -339,15 +346,21 @@ class Session:
         # The adoption check compares the weights from before and after this block. Other checks start after it.
         adoption = AdoptionCheck(max(local_model.sources(joined.plan.fragments[0]), key=Tensor.numel))
         self._exchange = ModelExchange(link.mailbox, joined, local_model, Counters(link.me.who, joined.plan.P))
-        shared_data = link.me.length is None or link.me.length.shared_data
-        self._warnings = ModelWarnings(self.name)
-        buffers = SiteBufferCheck(link.me.who, local_model, joined, self._warnings, shared_data=shared_data)
+        self._warnings = ModelWarnings(self.name, link.mailbox.metrics)
+        self._has_compared_rows = False
+        buffers = SiteBufferCheck(link.me.who, local_model, joined, self._warnings, shared_data=link.me.shares_data)
         self._load_global_model(joined)
         buffers.joined()
 
         in_mid_run, group = joined.t > 0, self._lockstep.group
         self._checks = StepChecks(
-            self.name, local_model, optimizer, link.now(), in_mid_run=in_mid_run, adoption=adoption
+            self.name,
+            local_model,
+            optimizer,
+            link.now(),
+            warnings=self._warnings,
+            in_mid_run=in_mid_run,
+            adoption=adoption,
         )
         self._local_state = LocalState(
             link.me,
@@ -393,6 +406,7 @@ class Session:
                 divergence early. A tensor on an accelerator is read asynchronously.
             batch: A tensor that identifies the batch, such as the input ids. Checksums of the first 32 batches are sent
                 to the syncer, which warns if two learners, or a learner and its restart, train on the same batches.
+                They are not sent if the data is private.
 
         Returns:
             True while the run continues. False once it has finished; the model then holds the final global weights.
@@ -404,7 +418,7 @@ class Session:
             Diverged: The loss or the parameters are non-finite again after a reset to the global weights.
             Orphaned: No syncer heartbeat arrived within the orphan timeout. The global model has been saved.
             LimitReached: The device has no memory for a copy of a fragment. The session is closed.
-            Refused: Another learner took this name while this one was unreachable.
+            Refused: Another learner took this name while this one was unreachable, or its rows differ (see sampler()).
             PeerLost: Another rank stopped answering, or the run was replaced and this learner must restart.
             DilocoError: The session is closed, its network thread failed, or the caller is a different process or
                 thread.
@@ -535,6 +549,9 @@ class Session:
         learners must hold the same rows in the same order. If the run's length is in steps or the data is private, the
         sampler shuffles with `data_seed` instead. It never waits for the network.
 
+        Unless the data is private, this method reads a few rows and sends their fingerprints to the run. If they differ
+        from those of other learners, the run warns or, if the harm is certain, step() raises Refused.
+
         Args:
             dataset: The training set. Its length must be the `dataset_size` that was passed to join().
             split_ranks: Whether each data-parallel rank gets its own part of the learner's rows. Pass False if
@@ -554,6 +571,7 @@ class Session:
         queue, length = self._link.mailbox.rows, self._link.me.length or ScriptLength()
         is_shared = shares_rows(len(dataset), length, queue.assignment.job if queue.assignment else None)
         self._sharing.uses_sampler = is_shared
+        self._compare_rows(dataset)
         return RunSampler(
             len(dataset),
             queue if is_shared else None,
@@ -859,6 +877,16 @@ class Session:
             yield
         finally:
             self._exchange.local_model.load_public(vectors)
+
+    def _compare_rows(self, dataset: Sized, loader: object = None) -> None:
+        """Send the run the fingerprints of a few rows of the session's first dataset. `loader` reads it, if known."""
+        if self._has_compared_rows or not self._link.me.shares_data:
+            return
+        self._has_compared_rows, began_at = True, self._link.now()
+        if (sample := sample_rows(dataset, loader)) is not None:
+            self._link.mailbox.metrics.put_row_sample(sample)
+            self._link.wake()
+        self._recorder.timer.leave_out_wait(self._link.now() - began_at)
 
     def _load_global_model(self, joined: Joined) -> None:
         if replaced := self._exchange.begin(joined):

@@ -47,7 +47,7 @@ class StepRecorder:
     def begin_call(self, tokens: int, loss: float | Tensor | None, batch: Tensor | None) -> Step:
         """Check and record a call to Session.step(). Raises SettingError if an argument or the model is invalid."""
         now = self._link.now()
-        if batch is not None and len(self._batches) < FINGERPRINTED_BATCHES:
+        if batch is not None and self._link.me.shares_data and len(self._batches) < FINGERPRINTED_BATCHES:
             self._batches += (fingerprint(batch),)
         earlier_tokens = self._counters.now.tokens + self._checks.steps.pending.count
         counted = self._checks.begin_call(token_count(tokens, earlier_tokens), now)

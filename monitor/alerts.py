@@ -13,6 +13,7 @@ from typing import Literal
 from ..common.config import OUT_OF_TIME
 from ..common.printable import first_names, printable
 from ..common.run.metrics import LearnerMetrics, RunMetrics
+from ..common.run.model_warnings import MODEL_WARNINGS
 from ..common.units import rounded_time
 from ..syncer.status.advice import advise
 
@@ -34,6 +35,7 @@ Kind = Literal[
     "pace",
     "lost",
     "model",
+    "lasting",
 ]
 _TITLES: dict[str, tuple[Kind, str]] = {
     "work_lost": ("work_lost", "Work from {} is lost"),
@@ -119,13 +121,16 @@ def down_alerts(
 
 
 def advice_alerts(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> Iterator[Alert]:
-    """Yield warnings about individual learners, such as lost or duplicated work: at most MAX_PER_KIND of each kind."""
+    """Yield the current advice about learners, at most MAX_PER_KIND of each kind, and the run's stored warnings."""
     shown = Counter[str]()
     for advice in advise(run, learners):
         shown[advice.kind] += 1
         if advice.kind in _TITLES and shown[advice.kind] <= MAX_PER_KIND:
             kind, title = _TITLES[advice.kind]
             yield Alert(kind, "warning", title.format(advice.learner), advice.message)
+    for name, message in run.warnings.items():
+        if name in MODEL_WARNINGS and not shown[name]:
+            yield Alert("lasting", "warning", MODEL_WARNINGS[name], printable(message))
 
 
 def exit_alerts(error: str, *, is_saved: bool) -> Iterator[Alert]:

@@ -21,7 +21,7 @@ from ..common.registry.registry import list_runs, read_status
 from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, parse_evaluations, saved_at
 from ..common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, newest_logged, perplexity, read_logged
 from ..common.units import rounded_time
-from ..syncer.status.advice import advise
+from ..syncer.status.advice import advise, lasting_warnings
 from .alerts import OVER, Alert, advice_alerts, down_alerts, run_alerts
 
 SYNCER_METRICS = (
@@ -188,6 +188,7 @@ class RunStatus:
             **(perplexities if loss_unit(self.evaluations) == "token" else {}),
             **({"logged": {name: each._asdict() for name, each in self.logged.items()}} if self.logged else {}),
             **({"missing_work": metrics.missing_work} if metrics.missing_work else {}),
+            "warnings": lasting_warnings(metrics, learners),
             "faults": self.faults,
             "goodput": _share(worked, allocated),
             "stall_share": _stall_share(learners),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from statistics import fmean, median
 from typing import Literal, NamedTuple
 
@@ -24,6 +24,8 @@ MIN_RISE_OF_FALL * (first - lowest)."""
 NOISE_FACTOR, RECENT_POINTS = 2.0, 3
 """A rise in the training loss is ignored as noise up to NOISE_FACTOR times the median change between samples. A jump
 that the moving average does not show yet counts once it has lasted for RECENT_POINTS samples."""
+SWING_FACTOR = 1.5
+"""A rise in the training loss is also ignored up to this multiple of the rises from which it usually recovers."""
 EARLY_SHARE, WARM_UP_SHARE = 0.1, 0.25
 """Fractions of the run's steps. After WARM_UP_SHARE, a loss that has not fallen raises a "not learning" alert. A flat
 validation loss suffices only if it was first measured within EARLY_SHARE, since it may have fallen before."""
@@ -149,12 +151,27 @@ def _judge_training(points: Sequence[tuple[int, float]], run: str, *, is_late: b
     span = -(-len(losses) // 10)
     averages = [(points[i + span // 2][0], fmean(losses[i : i + span])) for i in range(len(losses) - span + 1)]
     low = min(averages, key=lambda point: point[1])
-    noise = NOISE_FACTOR * median(abs(after - before) for before, after in pairwise(losses))
+    # A Trainer reports a new loss only every few steps, so with slow steps, most samples repeat the previous one.
+    changes = [abs(after - before) for before, after in pairwise(losses) if after != before]
+    noise = NOISE_FACTOR * median(changes) if len(changes) > RECENT_POINTS else 0.0
+    noise = max(noise, SWING_FACTOR * _usual_swing(losses, [average for _, average in averages]))
     # The average hides a jump at the very end, and the last points alone may be noise.
     last = max(min(losses[-RECENT_POINTS:]), min(averages[-1][1], losses[-1]))
     return _Trend(name, losses[0], low, last, losses[-1], noise).verdict(
         _checkpoint_remedy(run), run, expects_fall=is_late
     )
+
+
+def _usual_swing(losses: Sequence[float], averages: Sequence[float]) -> float:
+    """Return how far the loss regularly rises and falls back, as it does if the batches are grouped by length.
+
+    A sample's swing is its height above the lowest moving averages before and after it. The result is their 90th
+    percentile, so that a single spike does not excuse a later rise.
+    """
+    low_before, low_after = accumulate(averages, min), reversed(list(accumulate(reversed(averages), min)))
+    lows = enumerate(map(max, low_before, low_after), start=(len(losses) - len(averages)) // 2)
+    swings = sorted(min(losses[index : index + RECENT_POINTS]) - low for index, low in lows)
+    return swings[len(swings) * 9 // 10]
 
 
 def _evaluations(status: RunStatus, samples: Sequence[Record]) -> tuple[str, Curve, float | None]:

@@ -29,7 +29,7 @@ LINE_SECONDS = 10.0
 """Interval between progress lines when the output is not a terminal."""
 READ_SECONDS = 1.0
 NOTES = 3
-NOT_IN_LINE = ("quorum", "rejected", "lost")
+NOT_IN_LINE = ("quorum", "rejected", "lost", "lasting")
 """Kinds of alerts that the one-line status omits, to stay short."""
 LOGGED_IN_PROGRESS = 3
 """Number of logged metrics that the progress display shows."""

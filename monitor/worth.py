@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ..common.epochs import SHORT_JOB_STEPS
 from ..common.printable import printable
 from ..common.run.metrics import RunMetrics
 from ..common.units import rounded_time
@@ -45,6 +44,4 @@ def _caveat(run: RunMetrics) -> str:
         return f". With a length in steps, more learners add data instead: the model saw {ratio:.1f} times as much"
     if trained and lost / trained >= NOTABLE_LOSS:
         return f". Note that {lost / trained:.0%} of the work was lost, so the model may be worse"
-    if run.alone_epochs and run.is_over and 0 < (run.step or 0) <= SHORT_JOB_STEPS:
-        return ". A job this short can end with a higher loss than on one machine"
     return ""

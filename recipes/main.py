@@ -83,8 +83,6 @@ def main(
         work = task_of(heartbeat, data, local)
         log.info("reading_data", source=display_path(data) if data else "the default data")
         log.info("text_ready", source=work.data.source, size=work.data.tokens, sha256=work.data.sha256[:16])
-        if work.data.warning:
-            log.warning("data_warning", message=work.data.warning)
         if heartbeat.data_hash not in ("", work.data.sha256):
             log.warning(
                 "default_corpus_differs",
@@ -122,6 +120,8 @@ def main(
         return stop_exit_code()
     else:
         with session:
+            if work.data.warning:
+                session._warnings.warn("data_warning", work.data.warning)  # noqa: SLF001
             batches = saved.restore(session, work, config.tape)
             try:
                 train(

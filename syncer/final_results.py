@@ -78,7 +78,7 @@ def summarize(core: SyncerCore, transport: Transport, telemetry: Telemetry) -> d
     model, rounds = core.store.model, core.rounds
     state = "finished" if core.is_finished else "stopped"
     return {
-        **(core.status.summary(rounds, state) or {}),
+        **(core.status.summary(rounds, state, core.end_of_run.missing_work) or {}),
         # The launcher tells from these whether the run has finished, so they must not depend on the status.
         "state": state,
         "steps_total": rounds.settings.steps,

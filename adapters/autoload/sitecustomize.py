@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 
 TRAINING_METHODS = {
-    "transformers.trainer": "train",
-    "lightning.pytorch.trainer.trainer": "fit",
-    "pytorch_lightning.trainer.trainer": "fit",
+    "transformers.trainer": ("Trainer", "train"),
+    "lightning.pytorch.trainer.trainer": ("Trainer", "fit"),
+    "pytorch_lightning.trainer.trainer": ("Trainer", "fit"),
+    "accelerate.accelerator": ("Accelerator", "backward"),
 }
 
 
@@ -24,7 +25,7 @@ class RefuseTraining:
 
     def __init__(self, error: ImportError) -> None:
         self._message = (
-            f"this Trainer cannot join the run, because {sys.executable} cannot import decoupled-diloco ({error}); "
+            f"this script cannot join the run, because {sys.executable} cannot import decoupled-diloco ({error}); "
             "install the launcher's version of it in that environment"
         )
 
@@ -35,7 +36,8 @@ class RefuseTraining:
 
             def execute_and_replace(module: Any) -> None:
                 execute(module)
-                setattr(module.Trainer, TRAINING_METHODS[name], self._refuse)
+                owner, method = TRAINING_METHODS[name]
+                setattr(getattr(module, owner), method, self._refuse)
 
             spec.loader.exec_module = execute_and_replace
         return spec

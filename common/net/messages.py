@@ -13,9 +13,10 @@ from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MA
 from ..epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Range, RowLease
 from ..errors import Malformed
 from ..hardware import ALL_CORES, Hardware
+from ..run.model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 21
+PROTOCOL = 22
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -23,7 +24,7 @@ MAX_SECONDS = 1e12
 MAX_LOSS = MAX_LR = 1e15
 """The largest loss (MAX_LOSS) and learning rate (MAX_LR) in a valid message. Senders clamp their values to them."""
 GOODBYE_REASONS = ("finished", "left", "stopped", "diverged", "failed")
-WARNING_NOTICES = ("work_lost", "duplicate_batches", "outlier", "messages_rejected", "data_differs")
+WARNING_NOTICES = ("work_lost", "duplicate_batches", "outlier", "messages_rejected", "data_differs", "rows_differ")
 """The kinds of Notice that a learner only logs, as events of the same name."""
 MAX_CALLS = 1_000
 """Maximum number of pending delta requests (Calls) that one SyncerHeartbeat repeats."""
@@ -33,6 +34,8 @@ RECEIPT_CHUNKS = 4096
 """Maximum number of an upload's missing chunks that the syncer can request again in one Receipt."""
 FINGERPRINTED_BATCHES = 32
 """Number of its first batches whose hashes a learner reports, so that the syncer can detect duplicated data."""
+SAMPLED_ROWS, SAMPLED_COLUMNS = 16, 16
+"""The number of rows in a RowSample, and its maximum number of columns."""
 PROBE_BYTES = 2**18
 """Maximum bytes of padding that one Ping can request from the broker to measure bandwidth."""
 MAX_DATA_BYTES = 260 * 2**20
@@ -75,6 +78,17 @@ class DataOffer(NamedTuple):
 
     size: int
     digest: str
+
+
+class RowSample(NamedTuple):
+    """Fingerprints of a few rows of a learner's dataset (see learner/checks/row_sample.py)."""
+
+    rows: int
+    """The length of the dataset, which determines the indices of the sampled rows."""
+    is_stored: bool
+    """Whether the rows were looked up in a table, rather than computed by the user's code."""
+    columns: tuple[tuple[str, tuple[float | None, ...]], ...]
+    """Each column's name, and its fingerprint in each sampled row, or None if the value cannot be compared."""
 
 
 class Plane(Enum):
@@ -221,6 +235,7 @@ _term, _version, _count = _whole(0), _whole(0), _whole(0)
 _fragment, _incarnation = _whole(0, MAX_FRAGMENTS), _whole(1)
 _digest = _text(64)
 _seconds = _real(0, MAX_SECONDS)
+_column = _tuple(_text(64), _list(_or_none(_real(-(2**16), 2**16)), SAMPLED_ROWS))
 
 
 def _f(check: Check, **more: Any) -> Any:
@@ -535,10 +550,10 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
 
 @dataclass(frozen=True, kw_only=True)
 class Metrics(Identified, kind="metrics"):
-    """Learner -> syncer: values from session.log(). They are resent until a Receipt acknowledges them."""
+    """Learner -> syncer: logged values, warnings and a sample of rows, resent until a Receipt acknowledges them."""
 
     upload: int = _f(_count, default=0)
-    """Sequence number of the newest logged value, which the Receipt echoes to acknowledge it."""
+    """Sequence number of the newest item, which the Receipt echoes to acknowledge it."""
     values: tuple[MetricRow, ...] = _f(
         _list(_tuple(_metric_name, _count, _or_none(_real(-MAX_METRIC_VALUE, MAX_METRIC_VALUE))), MAX_METRIC_NAMES)
     )
@@ -549,6 +564,13 @@ class Metrics(Identified, kind="metrics"):
         default=(),
     )
     """The learner's lowest and latest evaluation losses, and the models that they belong to."""
+    warnings: tuple[tuple[str, str], ...] = _f(
+        _list(_tuple(_one_of(tuple(LEARNER_WARNINGS)), _text(WARNING_CHARACTERS)), len(LEARNER_WARNINGS)), default=()
+    )
+    """The kind and the message of each warning that bears on the final model."""
+    row_sample: RowSample | None = _f(
+        _or_none(_record(RowSample, _count, _flag, _list(_column, SAMPLED_COLUMNS))), default=None
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -611,7 +633,7 @@ class Receipt(Identified, kind="receipt"):
     missing: tuple[int, ...] = _f(_list(_whole(0, 2**22), RECEIPT_CHUNKS), default=())
     """The chunks to send again."""
     reason: str = _f(_text(1000), default="")
-    """Why the syncer discarded the upload; empty if it did not."""
+    """Why the syncer discarded the upload or, in reply to Metrics, why it refuses the learner; otherwise empty."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -244,7 +244,7 @@ class RunFolder:
             self._check("summary.json", ["learners"])
         metrics = [RunMetrics.read(content), *map(LearnerMetrics.read, learners)]
         known = [(name, value) for each in metrics for name, value in vars(each).items() if value is not None]
-        known = [(name, value) for name, value in known if name != "logged"]  # checked by `read`
+        known = [(name, value) for name, value in known if name not in ("logged", "warnings")]  # checked by `read`
         invalid = [name for name, value in known if not isinstance(value, str if name in TEXTS else int | float)]
         invalid += [name for name, value in known if isinstance(value, int) and abs(value) > 1e100]
         invalid += [

@@ -14,9 +14,12 @@ from typing_extensions import Self
 
 from ..net.messages import MAX_METRIC_NAMES
 from .evaluation import is_evaluation_loss
+from .model_warnings import MODEL_WARNINGS
 
 WHILE_UP = {"while_up": True}
 """Marks a metric that matters only while the run is up: Redis has it, summary.json does not."""
+WARNING_PREFIX = "warning:"
+"""In the run's hash in Redis, each warning is a field whose name is this prefix and its kind."""
 
 Activity = Literal["joining", "training", "losing", "stalled", "lost", "left"]
 """What a learner is doing, as displays show it. `losing` means that it trains, but most of its work is wasted."""
@@ -110,6 +113,8 @@ class RunMetrics(_StoredMetrics):
     """The time that counts toward --max-time."""
     missing_work: str | None = None
     """A warning if unusually much training work is missing from the final model; otherwise empty."""
+    warnings: Mapping[str, str] = field(default_factory=dict)
+    """The warnings that bear on the final model, by kind. They remain after their learners have left."""
     sync_every: int | None = None
     """Global steps between two merges of the same fragment, H."""
     sync_choice: str | None = None
@@ -212,6 +217,14 @@ class RunMetrics(_StoredMetrics):
     """Expected time between two merges."""
     started_at: float | None = field(default=None, metadata=WHILE_UP)
     """Unix seconds of this syncer's start."""
+
+    @classmethod
+    def read(cls, values: Mapping[str, Any]) -> Self:
+        warnings = values.get("warnings")
+        if not isinstance(warnings, dict):
+            warnings = {kind: values.get(WARNING_PREFIX + kind) for kind in MODEL_WARNINGS}
+        valid = {kind: message for kind, message in warnings.items() if message and isinstance(message, str)}
+        return super().read({**values, "warnings": valid})
 
     @property
     def is_over(self) -> bool:
@@ -404,7 +417,9 @@ def _take_turns(wanted: Mapping[tuple[str, ...], list[str]]) -> list[str]:
     return list(dict.fromkeys(turns))[:MAX_METRIC_NAMES]
 
 
-TEXTS = {f.name for kind in (RunMetrics, LearnerMetrics) for f in fields(kind) if str(f.type).startswith("str")}
+TEXTS = {f.name for kind in (RunMetrics, LearnerMetrics) for f in fields(kind) if str(f.type).startswith("str")} | {
+    WARNING_PREFIX + kind for kind in MODEL_WARNINGS
+}
 """The metrics that are text; all others are numbers."""
 
 

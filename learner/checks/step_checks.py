@@ -8,18 +8,16 @@ from __future__ import annotations
 import torch
 
 from ...common.errors import SettingError
-from ...common.log import get_logger
 from ...common.printable import first_names
 from ..model.local_model import LocalModel
 from ..model.optimizer_groups import Optimizers, TrainedTensors, unstepped
 from ..model.shards import in_mesh
 from .model_changes import ModelCheck
+from .model_warnings import ModelWarnings
 from .optimizer_watch import OptimizerWatch
 from .static_tensors import StaticTensorWatch
 from .step_counter import StepCounter
 from .training_checks import AdoptionCheck, LearningRateCheck, LowPrecisionCheck, moments_of, rate_of, state_copying
-
-log = get_logger("learner")
 
 CHECK_SECONDS = 1.0
 """Minimum interval between checks of the model's structure and the optimizers' groups."""
@@ -45,6 +43,7 @@ class StepChecks:
         optimizer: Optimizers,
         now: float,
         *,
+        warnings: ModelWarnings,
         in_mid_run: bool,
         adoption: AdoptionCheck | None = None,
     ) -> None:
@@ -52,6 +51,7 @@ class StepChecks:
 
         `adoption` must have been created before the run's weights were loaded into the model.
         """
+        self.warnings = warnings
         entries = local_model.all_entries
         trained = [entry for entry in entries if entry.kind == "trainable"]
         self.optimizers = OptimizerWatch(TrainedTensors(entries), optimizer)
@@ -119,9 +119,9 @@ class StepChecks:
         """Warn about tensors that the script has changed since the last check, but that the run does not keep."""
         changed = self._static.changed()
         if buffers := [entry.name for entry in changed if entry.kind == "buffer"]:
-            log.warning("buffer_changed", learner=self._learner, message=_BUFFER_CHANGED.format(first_names(buffers)))
+            self.warnings.warn("buffer_changed", _BUFFER_CHANGED.format(first_names(buffers)))
         if frozen := [entry.name for entry in changed if entry.kind != "buffer"]:
-            log.warning("frozen_changed", learner=self._learner, message=_FROZEN_CHANGED.format(first_names(frozen)))
+            self.warnings.warn("frozen_changed", _FROZEN_CHANGED.format(first_names(frozen)))
 
     def _check_copies(self) -> None:
         for optimizer in self.optimizers.all:
@@ -168,7 +168,7 @@ class StepChecks:
         """Log a probable mistake, once."""
         if event not in self._warned:
             self._warned.add(event)
-            log.warning(event, learner=self._learner, message=message)
+            self.warnings.warn(event, message)
 
 
 _FROZEN_CHANGED = (
@@ -178,7 +178,7 @@ _FROZEN_CHANGED = (
 _BUFFER_CHANGED = (
     "buffers that the run treats as constants changed after join() ({}), so other learners and the model file "
     "do not get the new values. To average a floating-point buffer, start a new run with "
-    "join(merge={{'NAME': 'mean'}}); otherwise, save the model in your script"
+    "merge={{'NAME': 'mean'}} in join() or --join-options; otherwise, save the model in your script"
 )
 _NOT_KEPT = "{}: the model did not keep the values it adopted: {}; pass those f32 tensors by name to join(masters=...)"
 _UNDONE = "one step later the old values were back, so the optimizer updates its own copies of the weights"

@@ -12,7 +12,7 @@ from dataclasses import replace
 from enum import Enum
 
 from ...common.config import LearnerConfig
-from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed, Occupied, RunStopped
+from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed, Occupied, Refused, RunStopped
 from ...common.log import get_logger
 from ...common.net.messages import (
     WARNING_NOTICES,
@@ -142,6 +142,8 @@ class LearnerCore:
                     self._on_notice(message)
                 case Receipt(for_metrics=True) if self._is_for_me(message):
                     self.mailbox.metrics.confirm(message.upload)
+                    if message.reason:
+                        raise Refused(f"run {self.me.run} rejects {self.me.name}: {message.reason}")
                 case Receipt() if self._is_for_me(message):
                     self.outbox.sender.receive(message)
             self._take_own_parts(now)

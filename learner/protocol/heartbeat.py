@@ -100,7 +100,7 @@ class HeartbeatReporter:
                 yield Stop(run=self._me.run, name=self._me.name)
 
     def metrics(self, now: float, *, is_finished: bool, is_last: bool) -> Iterator[Metrics]:
-        """Yield a message with the unconfirmed values of session.log(), if one is due."""
+        """Yield a message with the unconfirmed logged values, warnings and sample of rows, if one is due."""
         pending = self._mailbox.metrics
         if is_last:
             self.warn_unconfirmed()
@@ -108,16 +108,15 @@ class HeartbeatReporter:
         is_due = is_delaying_close or (self._contact.is_live(now) and now >= self._metrics_due)
         # A script that logs is likely to evaluate the final model, which can take minutes. Empty messages keep the
         # syncer from exiting in the meantime.
-        may_be_evaluating = is_finished and pending.count > 0 and not is_last
+        may_be_evaluating = is_finished and pending.has_logged and not is_last
         if self.was_member and is_due and (pending.has_values or may_be_evaluating):
-            number, values, evaluations = pending.unconfirmed()
-            self._metrics_due, self._metrics_sent = now + METRICS_SECONDS, number
-            yield Metrics(**self._me.sender, upload=number, values=values, evaluations=evaluations)
+            message = Metrics(**self._me.sender, **pending.unconfirmed())
+            self._metrics_due, self._metrics_sent = now + METRICS_SECONDS, message.upload
+            yield message
 
     def warn_unconfirmed(self) -> None:
         """Warn about logged metrics that the syncer has not confirmed by the time the learner leaves."""
-        _, values, _ = self._mailbox.metrics.unconfirmed()
-        if names := [name for name, *_ in values]:
+        if names := [name for name, *_ in self._mailbox.metrics.unconfirmed()["values"]]:
             log.warning("metrics_not_sent", learner=self._me.name, names=first_names(names), message=_UNCONFIRMED)
 
     def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> LearnerHeartbeat | None:

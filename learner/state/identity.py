@@ -44,6 +44,11 @@ class Identity:
     length: ScriptLength | None = None
 
     @property
+    def shares_data(self) -> bool:
+        """Whether the learner trains on the run's common dataset. No fingerprint of private data is sent."""
+        return self.length is None or self.length.shared_data
+
+    @property
     def who(self) -> Who:
         return self.name, self.incarnation
 

@@ -1,4 +1,4 @@
-"""Buffers the values of session.log() until the syncer confirms them. Invalid input only causes a warning."""
+"""Buffers the content of Metrics messages until the syncer confirms it. An invalid value only causes a warning."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from ...common.net.messages import (
     METRIC_NAME,
     EvaluationRow,
     MetricRow,
+    RowSample,
 )
 from ...common.run.evaluation import is_evaluation_loss
 from ...common.run.metrics import make_room
@@ -31,13 +32,16 @@ _MAX_WARNINGS = 8
 class PendingMetrics:
     """Thread-safe store of session.log() values to send: the newest per name, and the best and latest evaluation.
 
-    Values are numbered as they are logged, and are pending until the syncer has confirmed their number.
+    It also holds the learner's warnings and its sample of rows. All items are numbered as they are stored, and are
+    pending until the syncer has confirmed their number.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._rows: dict[str, tuple[int, MetricRow]] = {}
         self._evaluations: dict[int, EvaluationRow] = {}
+        self._warnings: dict[str, tuple[int, str]] = {}
+        self._row_sample: tuple[int, RowSample | None] = 0, None
         self._count = self._confirmed = 0
         self._warned: set[str] = set()
 
@@ -52,9 +56,25 @@ class PendingMetrics:
             elif not self._store((name, step, number if abs(number) <= MAX_METRIC_VALUE else None), versions):
                 self.warn(name, f"a learner can have {MAX_METRIC_NAMES} metric names; log fewer")
 
+    def put_warning(self, kind: str, message: str) -> None:
+        """Store a warning about the final model, in place of any earlier one of its kind."""
+        with self._lock:
+            self._count += 1
+            self._warnings[kind] = self._count, message
+
+    def put_row_sample(self, sample: RowSample) -> None:
+        with self._lock:
+            self._count += 1
+            self._row_sample = self._count, sample
+
+    @property
+    def has_logged(self) -> bool:
+        """Whether the script has passed any value to session.log()."""
+        return bool(self._rows)
+
     @property
     def has_values(self) -> bool:
-        """Whether the syncer has yet to confirm any logged value."""
+        """Whether the syncer has yet to confirm any item."""
         return self._count > self._confirmed
 
     @property
@@ -65,15 +85,22 @@ class PendingMetrics:
 
     @property
     def count(self) -> int:
-        """Number of values that the script has logged."""
+        """Number of items that have been stored."""
         return self._count
 
-    def unconfirmed(self) -> tuple[int, tuple[MetricRow, ...], tuple[EvaluationRow, ...]]:
-        """Return the latest sequence number, and the values and evaluations that the syncer has not confirmed."""
+    def unconfirmed(self) -> dict[str, Any]:
+        """Return the fields of a Metrics message with the items that the syncer has not confirmed."""
         with self._lock:
-            values = tuple(row for number, row in self._rows.values() if number > self._confirmed)
-            evaluations = tuple(row for number, row in self._evaluations.items() if number > self._confirmed)
-            return self._count, values, evaluations
+            confirmed, (sample_number, sample) = self._confirmed, self._row_sample
+            return {
+                "upload": self._count,
+                "values": tuple(row for number, row in self._rows.values() if number > confirmed),
+                "evaluations": tuple(row for number, row in self._evaluations.items() if number > confirmed),
+                "warnings": tuple(
+                    (kind, text) for kind, (number, text) in self._warnings.items() if number > confirmed
+                ),
+                "row_sample": sample if sample_number > confirmed else None,
+            }
 
     def confirm(self, number: int) -> None:
         """Record that the syncer has the values up to `number`."""

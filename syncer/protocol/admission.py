@@ -155,7 +155,7 @@ class Admission:
             elif self._config.settings.epochs and shared is None:
                 message += ". Sites do not share epochs, so the run takes as long as the largest would alone"
             message += _SAME_DATA
-            self._actions.warn("data_differs", learner=hello.name, message=message)
+            self._leader.warn_about_model("data_differs", message, learner=hello.name)
             # The learner with the wrong copy may have been the first to join, and got no warning then.
             is_second_site = len({each.site for each in peers}) == 1
             for each in (member, *(others if is_second_site else ())):
@@ -165,12 +165,12 @@ class Admission:
                 f"{hello.name} has different data than the learners that set the run's epochs; its work is merged, "
                 "but the run may end before it has seen all of its rows. To choose the length, use --steps"
             )
-            self._actions.warn("dataset_size_differs", learner=hello.name, message=message)
+            self._leader.warn_about_model("dataset_size_differs", message, learner=hello.name)
             if self._config.task is not None:
                 self._leader.notify(hello.who, "data_differs", message)
         elif self._config.data_hash and hello.data_hash not in ("", self._config.data_hash):
             message = f"{hello.name} has a different text than the one that the run started with; it trains on both"
-            self._actions.warn("data_differs", learner=hello.name, message=message)
+            self._leader.warn_about_model("data_differs", message, learner=hello.name)
 
 
 def describe_sites(member: Member, others: Collection[Member]) -> str:
@@ -211,7 +211,8 @@ def model_difference(layout: Layout, hello: Hello) -> str:
             return f"your adapter differs from the run's; use {option}={ours.get(option)}, not {theirs.get(option)}"
     if layout.base and (name := layout.base_difference(layout_of(hello))):
         return (
-            f"your base model differs from the run's, first in the frozen tensor {name}; load "
+            f"your base model differs from the run's, first in the frozen tensor {name}. If your script adds tokens or "
+            "layers, set a seed before it does, as with transformers.set_seed(0). Otherwise, load "
             f"{layout.provenance.describe_base()}, or start a new run in which all learners pass send_frozen=True to "
             "join() and so receive the first learner's frozen weights (unless they are quantized)"
         )

@@ -32,6 +32,7 @@ from ...common.net.messages import (
     Message,
     Metrics,
     Receipt,
+    RowSample,
     Seed,
     Stop,
     SyncerHeartbeat,
@@ -40,7 +41,7 @@ from ...common.run.evaluation import Evaluation
 from ..model.global_model import MergeResult
 from ..rejections import describe_rejection, sender_from_topic
 from ..rounds.interval import IntervalController
-from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, Member
+from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, SHARED_SITE, Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import Abandoned, Called, ClosedRound, Drained, Lost
 from ..status.advice import Advice
@@ -63,6 +64,7 @@ from .exclusion import LossScreen, is_training_loss
 from .fragment_store import FragmentStore
 from .heartbeats import UrgentState
 from .leader import Leader, SyncerPhase
+from .row_check import RowCheck
 from .start_gate import describe_datasets, differ_in_rows, run_length, site_of
 from .time_limit import TimeLimit
 from .weighting import CLIP_RATIO
@@ -106,6 +108,7 @@ class SyncerCore:
         """Whether a lower training loss means a better model. The first learner declares it, or leaves it None until
         the first evaluation."""
         self._screen = LossScreen(has_keys=config.key is not None)
+        self._row_check = RowCheck()
         self._lowest_evaluation: Evaluation | None = None
         """The best evaluation so far. It is logged, because marking the best model may wait for a checkpoint."""
         self.admission = Admission(leader, store.model.plan, rounds)
@@ -144,6 +147,7 @@ class SyncerCore:
         self.loss_should_fall = bookkeeping.get("loss_should_fall")
         self.store.weigher.load_json(bookkeeping["weigher"])
         self._screen.load_json(bookkeeping["high_losses"])
+        self._row_check.load_json(bookkeeping["row_check"])
         if lowest := bookkeeping.get("lowest_evaluation"):
             self.evaluated(Evaluation.from_json(lowest))
         self.time_limit.load_json(bookkeeping["time_limit"])
@@ -291,7 +295,7 @@ class SyncerCore:
             )
             self.actions.event("run_length", steps=self.steps, message=message)
             if differ_in_rows(starters) and self.config.open_length and self.config.task is None:
-                self.actions.warn("dataset_size_differs", message=describe_datasets(starters))
+                self.leader.warn_about_model("dataset_size_differs", describe_datasets(starters))
         for hello in starters:
             self._hello(hello, now, real)
 
@@ -362,14 +366,33 @@ class SyncerCore:
             # Private sites have validation sets of their own, whose losses cannot be compared.
             source = member.name if member.site.startswith(PRIVATE_SITE) else ""
             self.evaluated(Evaluation(min(step, self.steps), loss, metric, source, versions))
-        if message.values:
-            receipt = Receipt(**self.leader.address(message.who), for_metrics=True, upload=message.upload)
+        if message.values or message.warnings or message.row_sample:
+            refusal = self._check_rows(member, message.row_sample)
+            receipt = Receipt(
+                **self.leader.address(message.who), for_metrics=True, upload=message.upload, reason=refusal
+            )
             if message.evaluations:  # the learner may exit on this receipt, so they must be durable first
                 self.wal.hold(receipt)
             else:
                 self.actions.send(receipt)
         if dropped:
             raise Malformed("names", f"it already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
+
+    def _check_rows(self, member: Member, sample: RowSample | None) -> str:
+        """Warn if a learner's rows differ from the run's. Return the reason for refusing it, or ''."""
+        if sample is None or member.site != SHARED_SITE:
+            return ""
+        rounds = self.rounds
+        difference = self._row_check.check(member.who, sample, rounds.members, shares_epochs=rounds.shared is not None)
+        if difference is None:
+            return ""
+        if difference.is_refused:
+            message = f"{member.name} was refused: {difference.message}"
+            self.leader.warn_about_model("rows_differ", message, learner=member.name)
+            return difference.message
+        self.leader.warn_about_model("rows_differ", difference.message, learner=member.name)
+        self.leader.notify(member.who, "rows_differ", difference.message)
+        return ""
 
     def evaluated(self, evaluation: Evaluation) -> None:
         """Handle an evaluation of the global model, from a learner or from the evaluator's file."""
@@ -631,6 +654,7 @@ class SyncerCore:
             "loss_should_fall": self.loss_should_fall,
             "weigher": self.store.weigher.to_json(),
             "high_losses": self._screen.to_json(),
+            "row_check": self._row_check.to_json(),
             "lowest_evaluation": self._lowest_evaluation,
             "time_limit": self.time_limit.to_json(),
             "missing_work": self.end_of_run.missing_work,

@@ -152,6 +152,11 @@ class Leader:
             )
         )
 
+    def warn_about_model(self, kind: str, message: str, **fields: object) -> None:
+        """Log a warning that bears on the final model, and keep it for the summary. `kind` is in MODEL_WARNINGS."""
+        self.actions.warn(kind, **fields, message=message)
+        self.status.on_warning(kind, message)
+
     def notify(self, who: Who, kind: str, message: str) -> None:
         """Send a warning or an instruction to one learner."""
         self.actions.send(Notice(**self.address(who), kind=kind, message=printable(message)[:1000]))

@@ -26,6 +26,7 @@ Kind = Literal[
     "main_loss",
 ]
 """The kinds of warnings, which also name their log events. `main_loss` is never logged, as it varies early in a run."""
+_LASTING = ("outlier", "work_lost", "main_loss")
 
 PATIENCE_SECONDS = 5.0
 """How long a run may wait before it counts as blocked. Learners never join simultaneously, for example."""
@@ -78,6 +79,21 @@ def advise(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> list[Advice]:
     for learner in learners:
         found += _about_learner(run, learner)
     return [advice._replace(message=printable(advice.message)) for advice in found if advice.message]
+
+
+def lasting_warnings(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> dict[str, str]:
+    """Return one message for each kind of warning that bears on the final model, whether stored or derived."""
+    derived: dict[str, str] = {each.kind: each.message for each in advise(run, learners) if each.kind in _LASTING}
+    return {**run.warnings, **derived, **({"work_missing": run.missing_work} if run.missing_work else {})}
+
+
+def describe_duplicates(name: str, other: str) -> str:
+    """Return the warning that the learner `name` repeats the batches of `other`, which may be its own name."""
+    return (
+        f"{name} trains on the same batches as {'before its restart' if other == name else other}, so the work is "
+        "duplicated; shuffle the dataset or stream (a loop or sampler of your own needs a different seed for each "
+        "learner and restart), or give each learner its own part of the data and pass --private-data"
+    )
 
 
 def main_cause_of_loss(run: RunMetrics) -> str:
@@ -211,13 +227,7 @@ def _about_learner(run: RunMetrics, learner: LearnerMetrics) -> Iterator[Advice]
         message = f"only {share:.0%} of the recent work of {name} was merged: {_why_lost(run, learner)}"
         yield Advice("work_lost", name, message)
     if learner.duplicate_of:
-        other = "before its restart" if learner.duplicate_of == name else learner.duplicate_of
-        message = (
-            f"{name} trains on the same batches as {other}, so the work is duplicated; seed the shuffle with "
-            "session.data_seed (or any seed that differs for each learner and restart), or give each learner its own "
-            "part of the data"
-        )
-        yield Advice("duplicate_batches", name, message)
+        yield Advice("duplicate_batches", name, describe_duplicates(name, learner.duplicate_of))
     if learner.zero_deltas:
         message = (
             f"the deltas of {name} were zero for a whole cycle, so its steps do not change the model; check that its "

@@ -16,7 +16,7 @@ from ...common.log import Repeats
 from ...common.registry.registry import Registry
 from ...common.run.folder import RunFolder
 from ...common.run.history import HistoryRecorder
-from ...common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status, logged_fields
+from ...common.run.metrics import WARNING_PREFIX, LearnerMetrics, LoggedValue, RunMetrics, Status, logged_fields
 from ..guard import Guard
 from ..rejections import MEANINGS
 from .exporters import Exporters
@@ -160,7 +160,9 @@ class Telemetry:
         if run.state == "running":
             run = replace(run, step=max(run.step or 0, self._published_step))
         learners = [self._publish_learner(learner, now - status.at) for learner in status.learners]
-        self.registry.publish_run(**vars(run))
+        row = dict(vars(run))
+        row |= {WARNING_PREFIX + kind: message for kind, message in row.pop("warnings").items()}
+        self.registry.publish_run(**row)
         if self._exporters is not None:
             self._exporters.publish(Status(now, run, learners))
         if has_model:

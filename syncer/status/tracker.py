@@ -8,6 +8,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
+from ...common.epochs import SHORT_JOB_STEPS
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed
 from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Who
 from ...common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status
@@ -16,7 +17,7 @@ from ...common.units import rounded_time
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound, Contribution
-from .advice import Advice, advise
+from .advice import Advice, advise, describe_duplicates, lasting_warnings
 from .announcer import Announcer
 from .description import describe_training
 from .logged_metrics import LoggedMetrics
@@ -25,6 +26,7 @@ from .outliers import OutlierMonitor
 from .recent_shares import RecentShares
 from .rejections import Rejections
 from .run_metrics import MetricsTracker, learner_metrics, learner_rows, run_metrics
+from .run_warnings import RunWarnings
 from .time_alone import TimeAlone
 from .wasted_work import DuplicateWork, ZeroDeltas
 
@@ -86,6 +88,7 @@ class StatusTracker:
         self.outliers = OutlierMonitor()
         self.logged = LoggedMetrics()
         self._zero_deltas = ZeroDeltas()
+        self._warnings = RunWarnings()
         self._shares = RecentShares()
         self._alone = TimeAlone()
         self._description: dict[str, Any] = {}
@@ -113,6 +116,7 @@ class StatusTracker:
         self.outliers.load_json(saved["outliers"])
         self._alone.load_json(saved["status"]["alone"])
         self._peak_lr = saved["status"]["peak_lr"]
+        self._warnings.load_json(saved["status"]["warnings"])
 
     def on_echo(self, real: float) -> None:
         self.echo_at = real
@@ -125,7 +129,11 @@ class StatusTracker:
 
     def on_heartbeat(self, heartbeat: LearnerHeartbeat, now: float) -> None:
         self.sums.record_first_step(now, heartbeat.since_first_step_seconds)
-        self.duplicates.record(heartbeat)
+        if other := self.duplicates.record(heartbeat):
+            self._warnings.record("duplicate_batches", describe_duplicates(heartbeat.name, other))
+
+    def on_warning(self, kind: str, message: str) -> None:
+        self._warnings.record(kind, message)
 
     def on_return(self, unlogged_seconds: float, now: float) -> None:
         """Add the time that a returning learner trained after the previous syncer's last log entry to the run time."""
@@ -137,6 +145,8 @@ class StatusTracker:
             new = self.logged.accept(message, last_step, now)
         except Malformed as error:  # the sender's fault, which the guard would take for a bug
             return MetricsResult(rejection=error)
+        for kind, text in message.warnings:
+            self._warnings.report(kind, text, message.name)
         stored = self.logged.of(message.name)
         return MetricsResult(new, [name for name, *_ in message.values if name not in stored])
 
@@ -197,6 +207,10 @@ class StatusTracker:
         waiting_seconds = self._wait.update(waiting_for, progress, real)
         run = replace(run, **about_hub, waiting_for=waiting_for, waiting_seconds=round(waiting_seconds, 1))
         advice = advise(run, learners)
+        for each in advice:
+            # The last deltas of a run may well be zero, because its learning rate has decayed.
+            if each.kind == "zero_deltas" and syncer.phase == "running":
+                self._warnings.record(each.kind, each.message)
         self.latest = _with_advice(Status(now, run, learners), advice)
         return [] if run.is_over else self.announcer.due(advice, learners, real)
 
@@ -204,7 +218,8 @@ class StatusTracker:
         """Return the run's metrics that outlast the syncer, and that summary.json stores."""
         # The built-in learner's --inner-lr is in the description, and replaces the reported rate.
         more = {"peak_lr": self._peak_lr or None} | self._description | self._alone.metrics(rounds)
-        return replace(run_metrics(rounds, self.sums, state), **more)
+        warnings = self._warnings.messages() | (_short_job(rounds) if state == "finished" else {})
+        return replace(run_metrics(rounds, self.sums, state), **more, warnings=warnings)
 
     def to_json(self, rounds: Rounds, merges: Sequence[tuple[ClosedRound, float, float]]) -> dict[str, Any]:
         """Return the state for the next syncer, as it will be after `merges` (round, time, duration)."""
@@ -215,7 +230,7 @@ class StatusTracker:
             "metrics": sums.to_json(),
             "logged": self.logged_values(),  # a learner that has left cannot repeat its values
             "outliers": self.outliers.to_json(),
-            "status": {"alone": self._alone.to_json(), "peak_lr": self._peak_lr},
+            "status": {"alone": self._alone.to_json(), "peak_lr": self._peak_lr, "warnings": self._warnings.to_json()},
         }
 
     def logged_values(self) -> dict[str, Any]:
@@ -228,10 +243,15 @@ class StatusTracker:
         losses = [member.loss for member in recent if member.loss is not None]
         return fmean(losses) if losses else None
 
-    def summary(self, rounds: Rounds, state: str) -> dict[str, Any]:
+    def summary(self, rounds: Rounds, state: str, missing_work: str) -> dict[str, Any]:
         """Return the metrics of the run and of each learner for summary.json."""
-        learners = [replace(row, **self._findings(row.name)).lasting() for row in learner_rows(rounds)]
-        return self.run_metrics(rounds, state).lasting() | {"learners": learners, "logged": self.logged_values()}
+        learners = [replace(row, **self._findings(row.name)) for row in learner_rows(rounds)]
+        run = replace(self.run_metrics(rounds, state), missing_work=missing_work)
+        return run.lasting() | {
+            "warnings": lasting_warnings(run, learners),
+            "learners": [learner.lasting() for learner in learners],
+            "logged": self.logged_values(),
+        }
 
     def _hub_metrics(self, syncer: SyncerState, rounds: Rounds | None, real: float) -> dict[str, Any]:
         broker_error = syncer.broker_problem
@@ -308,6 +328,18 @@ def describe_storage_outage(problem: str) -> str:
         f"the log cannot be written ({problem}); learners continue training, and merging resumes once the storage is "
         f"reachable and has space. If it is lost, {LOST_STORAGE_ADVICE}"
     )
+
+
+def _short_job(rounds: Rounds) -> dict[str, str]:
+    """Return a warning if several learners have shared so few steps that the model may be worse than one machine's."""
+    steps = [row.local_steps or 0 for row in learner_rows(rounds) if row.tokens_merged]
+    if rounds.shared is None or len(steps) < 2 or min(rounds.settings.steps, max(steps)) > SHORT_JOB_STEPS:
+        return {}
+    message = (
+        f"each learner took at most {max(steps)} steps, and a job this short can end with a higher loss "
+        "than on one machine; compare the two, or train more epochs"
+    )
+    return {"short_job": message}
 
 
 def _count_merge(sums: MetricsTracker, rounds: Rounds, closed: ClosedRound, now: float, seconds: float) -> None:

@@ -21,9 +21,10 @@ class DuplicateWork:
         """Maps a learner to the name of the one whose batches it repeats. After a restart, that can be its own name."""
         self._first_seen: OrderedDict[int, Who] = OrderedDict()
 
-    def record(self, heartbeat: LearnerHeartbeat) -> None:
+    def record(self, heartbeat: LearnerHeartbeat) -> str:
+        """Return the name of the learner whose batches the sender repeats, when that is first seen; otherwise ''."""
         if heartbeat.who in self.duplicate_of:
-            return
+            return ""
         windows = [hash(heartbeat.batches[i : i + WINDOW]) for i in range(len(heartbeat.batches) - WINDOW + 1)]
         owners = Counter(self._first_seen.setdefault(window, heartbeat.who) for window in windows)
         del owners[heartbeat.who]
@@ -32,6 +33,7 @@ class DuplicateWork:
         for table in (self._first_seen, self.duplicate_of):
             while len(table) > REMEMBERED_WINDOWS:
                 table.popitem(last=False)
+        return self.duplicate_of.get(heartbeat.who, "")
 
 
 class ZeroDeltas:

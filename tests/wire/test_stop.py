@@ -51,11 +51,11 @@ def test_the_length_and_an_early_end_survive_restarts(
             train(session, model, 20)
             assert not session.stop_run()
         wait_for(lambda: run.rounds.clock.t == 20, "the last report has arrived")
-        assert not events("length_differs")
+        assert not events("length_differs") + events("epochs_differ")
 
         restart(run, folder)
         with join(run.address, model, None, run="run", steps=999) as session:
-            assert numbers_in(events("length_differs")[0]["message"]) == [999 / 20, 3], "in epochs"
+            assert numbers_in(events("epochs_differ")[0]["message"]) == [999 / 20, 3], "in epochs"
             train(session, model, 10)
         wait_for(lambda: run.rounds.clock.t == 30, "the last report has arrived")
         assert run_command(["stop", str(folder), "--broker", run.address]) == 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,7 +11,6 @@ import pytest
 import torch
 from decoupled_diloco.adapters.learning_rate import follow_run
 from decoupled_diloco.learner.state.timing import Progress
-from logged import logged
 from torch import nn
 from torch.optim import lr_scheduler as schedules
 
@@ -65,15 +63,10 @@ def test_a_schedule_follows_the_run(schedule: Callable[[Any], Any], first_estima
     [(schedules.ReduceLROnPlateau, 1), (FOLLOWED["cosine"], math.inf)],
     ids=["one that needs the loss", "one that is stepped at unknown times"],
 )
-def test_any_other_schedule_stays_as_it_is_with_one_warning(
-    tmp_path: Path, schedule: Callable[[Any], Any], period: float
-) -> None:
+def test_any_other_schedule_stays_as_it_is(schedule: Callable[[Any], Any], period: float) -> None:
     here: Any = optimizer()
     session = session_at(1.0)
-    with logged(tmp_path) as events:
-        assert follow_run(schedule(here), session, STEPS, period) is None
-        (warning,) = events("schedule_is_local")
-    assert warning["level"] == "warning"
+    assert follow_run(schedule(here), session, STEPS, period) is None
     assert options(here) == options(optimizer())
 
 

@@ -1,0 +1,42 @@
+"""The kinds of warnings that bear on the final model, which a run keeps until its summary.
+
+They all take one path. A learner sends its own to the syncer (learner/checks/model_warnings.py), which stores them with
+the ones that it finds itself (syncer/status/run_warnings.py), and publishes them as `RunMetrics.warnings`.
+"""
+
+LEARNER_WARNINGS = {
+    "buffer_changed": "The model file lacks changed buffers",
+    "buffers_differ": "Buffers differ between learners",
+    "callback_copies_weights": "A callback keeps its own weights",
+    "data_warning": "Part of the data is not used",
+    "epochs_differ": "The scripts have different lengths",
+    "final_weights_restored": "A hook's weights were discarded",
+    "frozen_changed": "The model file lacks changed frozen tensors",
+    "hooks_not_called": "The Trainer is only partly supported",
+    "length_unknown": "The script's length is unknown",
+    "local_tensors_untrained": "Local tensors started over",
+    "lr_not_scaled": "The learning rate schedule is cut off",
+    "no_tokens": "Steps had no tokens",
+    "not_finite": "A loss was not finite",
+    "optimizer_copies_weights": "The optimizer keeps its own weights",
+    "parameters_stand_still": "Parameters do not change",
+    "rate_is_local": "The learning rate does not follow the run",
+    "rows_miscounted": "The length of an epoch is wrong",
+    "rows_not_shared": "Rows are repeated and missed",
+    "schedule_is_local": "The scheduler does not follow the run",
+    "weights_replaced": "Loaded weights were discarded",
+}
+"""The title of each kind of warning that a learner may send. The kind is also the name of its log event."""
+
+MODEL_WARNINGS = LEARNER_WARNINGS | {
+    "data_differs": "The learners have different data",
+    "dataset_size_differs": "The datasets differ in size",
+    "duplicate_batches": "Work is duplicated",
+    "rows_differ": "The learners have different rows",
+    "short_job": "The job is short",
+    "zero_deltas": "Steps did not change the model",
+}
+"""The titles of all stored warnings: those that learners send, and those that the syncer finds."""
+
+WARNING_CHARACTERS = 700
+"""Maximum length of a learner's warning."""
