@@ -458,15 +458,17 @@ def status(run: str, redis: str | None, storage: str, *, watch: bool, as_json: b
         models = checkpoints.read_checkpoints(view.source.folder, storage)
     except DilocoError as error:
         echo(f"diloco: the checkpoints cannot be listed: {error}", err=True)
+    view.read()
     if as_json:
-        echo(json_line(now.to_json() | {"checkpoints": [checkpoints.to_json(model) for model in models]}))
+        shown = now.to_json()
+        shown["warnings"] |= {"loss": view.verdict.alert.message} if view.verdict.alert else {}
+        echo(json_line(shown | {"checkpoints": [checkpoints.to_json(model) for model in models]}))
         return
     console = PlainConsole()
     console.print(table(now))
     if models:
         console.print()
         console.print(checkpoints.checkpoint_table(models))
-    view.read()
     if view.verdict.alert is not None:
         console.print(f"warning: {view.verdict.alert.message}", style="yellow", soft_wrap=True)
 

@@ -84,6 +84,7 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
                 if not is_removed:
                     supervisor.stop()
                     with suppress(DilocoError):  # a syncer that failed has written no summary
+                        show_warnings(read_summary(prepared.folder), console)
                         show_verdict(RunSource.of_summary(prepared.folder), console)
                 raise
             finally:

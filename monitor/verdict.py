@@ -151,27 +151,30 @@ def _judge_training(points: Sequence[tuple[int, float]], run: str, *, is_late: b
     span = -(-len(losses) // 10)
     averages = [(points[i + span // 2][0], fmean(losses[i : i + span])) for i in range(len(losses) - span + 1)]
     low = min(averages, key=lambda point: point[1])
+    means = [mean for _, mean in averages]
+    # The average hides a jump at the very end, and the last points alone may be noise.
+    levels = [
+        max(min(losses[max(0, end - RECENT_POINTS) : end]), min(mean, losses[end - 1]))
+        for end, mean in enumerate(means, start=span)
+    ]
+    trend = _Trend(name, losses[0], low, levels[-1], losses[-1], _usual_rise(losses, means, levels))
+    return trend.verdict(_checkpoint_remedy(run), run, expects_fall=is_late)
+
+
+def _usual_rise(losses: Sequence[float], means: Sequence[float], levels: Sequence[float]) -> float:
+    """Return how far the training loss may rise through noise, or through swings such as those of grouping by length.
+
+    `means` are its moving averages, and `levels` the values by which it was judged at the end of each average.
+    """
     # A Trainer reports a new loss only every few steps, so with slow steps, most samples repeat the previous one.
     changes = [abs(after - before) for before, after in pairwise(losses) if after != before]
     noise = NOISE_FACTOR * median(changes) if len(changes) > RECENT_POINTS else 0.0
-    noise = max(noise, SWING_FACTOR * _usual_swing(losses, [average for _, average in averages]))
-    # The average hides a jump at the very end, and the last points alone may be noise.
-    last = max(min(losses[-RECENT_POINTS:]), min(averages[-1][1], losses[-1]))
-    return _Trend(name, losses[0], low, last, losses[-1], noise).verdict(
-        _checkpoint_remedy(run), run, expects_fall=is_late
-    )
-
-
-def _usual_swing(losses: Sequence[float], averages: Sequence[float]) -> float:
-    """Return how far the loss regularly rises and falls back, as it does if the batches are grouped by length.
-
-    A sample's swing is its height above the lowest moving averages before and after it. The result is their 90th
-    percentile, so that a single spike does not excuse a later rise.
-    """
-    low_before, low_after = accumulate(averages, min), reversed(list(accumulate(reversed(averages), min)))
-    lows = enumerate(map(max, low_before, low_after), start=(len(losses) - len(averages)) // 2)
-    swings = sorted(min(losses[index : index + RECENT_POINTS]) - low for index, low in lows)
-    return swings[len(swings) * 9 // 10]
+    # A swing is a rise from which the loss has recovered: the height above the lowest means before and after it.
+    lows = map(max, accumulate(means, min), reversed(list(accumulate(reversed(means), min))))
+    swings = sorted(level - low for level, low in zip(levels, lows, strict=True))
+    # A spike must not excuse a later divergence, so a swing counts only if it is frequent or not far above the noise.
+    frequent, largest = swings[len(swings) * 9 // 10], min(swings[-1], 1.5 * noise)
+    return max(noise, SWING_FACTOR * max(frequent, largest))
 
 
 def _evaluations(status: RunStatus, samples: Sequence[Record]) -> tuple[str, Curve, float | None]:

@@ -21,6 +21,8 @@ from structlog.typing import FilteringBoundLogger
 
 from ..errors import SettingError
 from ..redaction import redact_url
+from ..run.metrics import WARNING_PREFIX
+from ..run.model_warnings import MODEL_WARNINGS
 from .client import FAILURES, connect, explain, is_wrong_type
 from .keys import RedisKeys
 
@@ -177,6 +179,10 @@ class RegistryWriter(threading.Thread):
             raise WatchError
         inherited = _read_unless_wrong_type(pipe.zrange, keys.learners, 0, -1) if stored < term else None
         pipe.multi()
+        if inherited is not None and keys.run in values:  # the predecessor's warnings may no longer apply
+            outdated = {WARNING_PREFIX + kind for kind in MODEL_WARNINGS} - values[keys.run].keys()
+            for name in outdated:
+                pipe.hdel(keys.run, name)
         for name in set(inherited or ()) - set(values.get(keys.learners, ())):  # not in this syncer's ledger
             pipe.zrem(keys.learners, name)
             with suppress(SettingError):

@@ -37,6 +37,7 @@ from ...common.net.messages import (
     Stop,
     SyncerHeartbeat,
 )
+from ...common.printable import first_names
 from ...common.run.evaluation import Evaluation
 from ..model.global_model import MergeResult
 from ..rejections import describe_rejection, sender_from_topic
@@ -383,15 +384,17 @@ class SyncerCore:
         if sample is None or member.site != SHARED_SITE:
             return ""
         rounds = self.rounds
-        difference = self._row_check.check(member.who, sample, rounds.members, shares_epochs=rounds.shared is not None)
+        difference = self._row_check.check(member, sample, rounds.members, shares_epochs=rounds.shared is not None)
         if difference is None:
             return ""
-        if difference.is_refused:
-            message = f"{member.name} was refused: {difference.message}"
-            self.leader.warn_about_model("rows_differ", message, learner=member.name)
-            return difference.message
-        self.leader.warn_about_model("rows_differ", difference.message, learner=member.name)
-        self.leader.notify(member.who, "rows_differ", difference.message)
+        message, refused = difference
+        outcome = f"the run has refused {first_names([name for name, _ in refused])}: " if refused else ""
+        self.leader.warn_about_model("rows_differ", outcome + message, learner=member.name)
+        if member.who in refused:
+            return message
+        self.leader.notify(member.who, "rows_differ", outcome + message)
+        for who in refused:  # their own samples have been confirmed already
+            self.actions.send(Receipt(**self.leader.address(who), for_metrics=True, upload=0, reason=message))
         return ""
 
     def evaluated(self, evaluation: Evaluation) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from ...common.config import FIRST_LEARNER
 from ...common.net.messages import RowSample, Who
-from ..rounds.membership import Membership
+from ..rounds.membership import Member, Membership
 
 TOLERANCE = 0.05
 """Fingerprints that are this close count as equal, which allows for rounding. Checksums differ by at least 1."""
@@ -24,7 +25,8 @@ _PRIVATE = ". If each learner is meant to have its own data, pass --private-data
 
 class Difference(NamedTuple):
     message: str
-    is_refused: bool
+    refused: list[Who]
+    """The learners that must leave the run. If there are none, the message is only a warning."""
 
 
 class RowCheck:
@@ -35,28 +37,35 @@ class RowCheck:
         self._holders: list[Who] = []
         """Learners whose samples match the reference. All but the last were present when the last one reported."""
 
-    def check(self, who: Who, sample: RowSample, members: Membership, *, shares_epochs: bool) -> Difference | None:
+    def check(
+        self, member: Member, sample: RowSample, members: Membership, *, shares_epochs: bool
+    ) -> Difference | None:
         """Return how a learner's rows differ from the run's, or None if no difference is visible.
 
-        The learner is refused only if the difference is certain to do harm: both datasets are stored tables, and
+        A learner is refused only if the difference is certain to do harm: both datasets are stored tables, and
         either only their labels differ, or their rows are unrelated although the run divides them by index.
         """
         reference = self._reference = self._reference or sample
-        others = [each for each in self._holders if each != who]
-        present = [each for each in others if (member := members.get(each)) is not None and member.is_present]
+        holders = filter(None, map(members.get, self._holders))
+        peers = [each for each in holders if each.is_present and each is not member]
         differing, matching = _compare(reference, sample)
         if not differing:
-            self._holders = [*present, who]
+            self._holders = [each.who for each in (*peers, member)]
             return None
-        other, _ = (present or self._holders)[0]
-        if not present:  # refusing the learner would leave the run without any, so its rows become the reference
-            self._reference, self._holders = sample, [who]
         is_relabeled = bool(matching) and all("label" in name for name in differing)
         are_tables = sample.is_stored and reference.is_stored and sample.rows == reference.rows
         is_certain = are_tables and (is_relabeled or (shares_epochs and not matching))
-        peer = "its previous process" if other == who[0] else other
-        message = (_LABELS if is_relabeled else _ROWS).format(who[0], peer, ", ".join(differing[:3])) + _PRIVATE
-        return Difference(message, is_refused=is_certain and bool(present))
+        other = peers[0].name if peers else self._holders[0][0]
+        names = member.name, "its previous process" if other == member.name else other
+        message = (_LABELS if is_relabeled else _ROWS).format(*names, ", ".join(differing[:3])) + _PRIVATE
+
+        # The first learner of `diloco up` saves to the user's output directory, so it must not lose a race to report.
+        has_priority = member.name == FIRST_LEARNER and all(member.joined_at <= each.joined_at for each in peers)
+        refused = [member.who]
+        if has_priority or not peers:  # without peers, a refusal would leave the run without learners
+            self._reference, self._holders = sample, [member.who]
+            refused = [each.who for each in peers]
+        return Difference(message, refused if is_certain else [])
 
     def to_json(self) -> list[Any]:
         return [self._reference, self._holders[:1]]  # the others repeat their samples to the next syncer

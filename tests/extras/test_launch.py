@@ -70,3 +70,14 @@ def test_copies_are_interrupted_resumed_and_awaited(tmp_path: Path) -> None:
     assert re.findall(r"final (.*)", up.output) == [f"True {load_file(folder.model)['bias'].item()}"] * 2
     assert_mentions(up.error_message, "saved", "learner-2", "exit code 1")
     assert re.search(r"steps +24", up.output)
+
+
+@pytest.mark.parametrize(("module", "owner"), [("accelerate", "Accelerator"), ("lightning", "Fabric")])
+def test_a_loop_that_has_not_joined_fails_at_its_first_backward_pass(tmp_path: Path, module: str, owner: str) -> None:
+    code = (
+        f"import {module}, torch; {module}.{owner}().backward(torch.ones(1, requires_grad=True)); open('trained', 'w')"
+    )
+    with Process(tmp_path, "learner", "--broker", "tcp://127.0.0.1:9", "--", sys.executable, "-c", code) as learner:
+        assert learner.wait(2 * START_SECONDS) == 2, learner.output
+    assert_mentions(learner.output, f"{owner}.backward()", "examples/accelerate_loop.py")
+    assert not (tmp_path / "trained").exists()

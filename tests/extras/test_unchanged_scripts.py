@@ -20,6 +20,7 @@ from decoupled_diloco.adapters import huggingface, lightning
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.process import outcome
+from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.learner.session import Session
 from facts import raises_with
 from logged import logged
@@ -432,3 +433,40 @@ def test_the_first_copy_keeps_the_output_directory(
         monkeypatch.setenv("DILOCO_COPY", copy)
         script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1), stop_run=False).train()
         assert script.trainer.args.output_dir == expected
+
+
+@pytest.mark.parametrize("method", ["_maybe_log_save_evaluate", "get_batch_samples"])
+def test_a_loop_that_bypasses_a_wrapper_fails_in_its_first_steps(run: SyncerRun, method: str) -> None:
+    script, bypass = Script("huggingface", run.address), transformers.TrainerCallback()
+
+    bypass.on_train_begin = lambda *_, **__: setattr(
+        script.trainer, method, getattr(transformers.Trainer, method).__get__(script.trainer)
+    )
+    with raises_with(SettingError, method, transformers.__version__):
+        script.train(bypass)
+    assert len(script.rates) == 2
+
+
+@both
+def test_a_private_name_that_is_needed_later_is_checked_at_the_start(
+    monkeypatch: pytest.MonkeyPatch, library: str
+) -> None:
+    monkeypatch.delattr(transformers.Trainer, "_finalize_training")
+    monkeypatch.delattr(pl.callbacks.ModelCheckpoint, "_save_last_checkpoint")
+    more: dict[str, Any] = {"enable_checkpointing": True} if library == "lightning" else {}
+    with raises_with(SettingError, "_save_last_checkpoint" if more else "_finalize_training"):
+        Script(library, "tcp://127.0.0.1:9").train(**more)
+
+
+@both
+def test_the_summary_has_a_trainer_s_warnings(run: SyncerRun, library: str) -> None:
+    def chained(optimizer: Any) -> Any:
+        return lr_scheduler.ChainedScheduler([SCHEDULES["step"](optimizer)])
+
+    Script(library, run.address, during_step=lambda script: script.stop_after(3), stop_run=False).train()
+    Script(library, run.address, chained, data=ROWS[::-1]).train()
+    run.stop()
+    warnings = RunFolder(run.directory).summary()["warnings"]
+    assert "ChainedScheduler" in warnings["schedule_is_local"]
+    assert "seed" in warnings["rows_differ"]
+    assert "session" not in str(warnings)

@@ -68,3 +68,10 @@ def test_the_options_reach_join(options: ScriptOptions, words: str, monkeypatch:
         monkeypatch.setenv(name, value)
     with raises_with(SettingError, words):
         join("tcp://127.0.0.1:9", nn.Linear(4, 1), None, local=["bias"])
+
+
+def test_wandb_runs_are_grouped_unless_the_user_has_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("WANDB_RUN_GROUP", raising=False)
+    assert ScriptOptions().script_environment("my-run")["WANDB_RUN_GROUP"] == "my-run"
+    monkeypatch.setenv("WANDB_RUN_GROUP", "sweep")
+    assert ScriptOptions().script_environment("my-run")["WANDB_RUN_GROUP"] == "sweep"

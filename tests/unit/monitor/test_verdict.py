@@ -106,3 +106,16 @@ def test_the_advice_names_the_option_that_has_changed_the_rate(lr_scaled: bool) 
     alert = judge(RunStatus(metrics=metrics, evaluations=rows), [], "r").alert
     assert alert is not None
     assert ("--compensation off" in alert.message) == lr_scaled
+
+
+@pytest.mark.parametrize("repeats", [1, 4, 20])
+@pytest.mark.parametrize("groups", [2, 4, 30])
+def test_the_swings_of_grouping_by_length_are_no_rise_but_a_real_one_is(groups: int, repeats: int) -> None:
+    """Each group goes from long, easy rows to short, hard ones. A slow Trainer repeats each loss in several samples."""
+    swings = [2.96, 1.04, 0.74, 0.97, 1.64] + [0.68, 0.55, 0.71, 1.06, 1.7] * (groups - 1)
+    for ending, has_risen in (([], False), ([3.5, 3.7, 3.6], True)):
+        assert verdict("training", [loss for loss in swings + ending for _ in range(repeats)]).has_risen == has_risen
+
+
+def test_one_spike_does_not_excuse_a_later_rise() -> None:
+    assert verdict("training", [*line(5.5, 2.5, 2.2), 6.0, 5.0, 4.0, *line(2.2, 2.1, 2.0, 2.0, 2.8)]).has_risen

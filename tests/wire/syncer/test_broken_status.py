@@ -101,7 +101,7 @@ def eventful_run(guard: Guard) -> object:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(membership, "REMEMBERED", 0)
         weights = run.finish(steady)
-    network.syncer.status.summary(network.rounds, "finished")
+    network.syncer.status.summary(network.rounds, "finished", "")
     assert network.syncer.leader.term == 2
     assert min(network.store.model.versions) > 1
     assert storage.checkpoint is not None
