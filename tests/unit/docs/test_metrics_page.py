@@ -17,7 +17,7 @@ LEARNER = {f.name for f in fields(LearnerMetrics)}
 @pytest.mark.parametrize(
     ("key", "names"),
     [
-        ("dd:RUN:run", RUN | {"updated_at"}),  # the registry's own
+        ("dd:RUN:run", RUN - {"warnings"} | {"updated_at"}),  # the registry's own
         ("dd:RUN:learner:NAME", LEARNER - {"name", "local_steps", "logged"} | {"local_step"}),
     ],
 )
