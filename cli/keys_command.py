@@ -59,7 +59,8 @@ def keys(context: click.Context) -> None:
     "--may-stop",
     "grant_stop",  # a learner's DILOCO_MAY_STOP must not grant this permission to new keys
     is_flag=True,
-    help="Allow the key's holder to stop the run, by early stopping or `diloco stop`. Syncer keys always can.",
+    help="Allow the key's holder to stop the run, by early stopping or `diloco stop`. Syncer keys always can. "
+    "This guards only against accidents: any learner can end a run by reporting false progress.",
 )
 def new(keys: Path, out: Path | None, *, grant_stop: bool, **grant: Any) -> None:
     """Create a key for a client.

@@ -32,7 +32,6 @@ Kind = Literal[
     "outlier",
     "quorum",
     "rejected",
-    "pace",
     "lost",
     "model",
     "lasting",
@@ -43,7 +42,6 @@ _TITLES: dict[str, tuple[Kind, str]] = {
     "zero_deltas": ("work_lost", "{} does not change the model"),
     "messages_rejected": ("rejected", "Messages from {} are rejected"),
     "outlier": ("outlier", "{} is an outlier"),
-    "pace_limited": ("pace", "Some steps are not counted"),
 }
 """The alert kind and title for each kind of advice. `blocked` and `main_loss` are displayed separately."""
 

@@ -30,7 +30,6 @@ EVENTS = frozenset(
         "finished",
         "ended_early",
         "work_missing",
-        "pace_limited",
         "sync_every_chosen",
         "blocked",
         "unblocked",

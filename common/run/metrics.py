@@ -303,8 +303,6 @@ class LearnerMetrics(_StoredMetrics):
     """Name of the learner whose batches this one repeats (its own, if it repeats them after a restart), or empty."""
     zero_deltas: bool | None = field(default=None, metadata=WHILE_UP)
     """Whether the learner's deltas were zero for every fragment in turn, so its weights are not changing."""
-    too_fast_for: str | None = field(default=None, metadata=WHILE_UP)
-    """Name of the longest-serving learner, if this learner reports an implausibly higher speed; otherwise empty."""
     step_seconds: float | None = field(default=None, metadata=WHILE_UP)
     """Moving average of the duration of the learner's inner steps."""
     loss: float | None = None

@@ -198,14 +198,16 @@ class VirtualNetwork:
         if not self.is_down:
             self.is_down = True
             self.rounds.close_tape()
-            self.at(self.now + away_seconds, self._restart)
+            self.at(self.now + away_seconds, self.restart_syncer)
 
-    def _restart(self) -> None:
+    def restart_syncer(self, steps: int = 0) -> None:
+        """Start a new syncer from the storage. `steps` changes the run's length, as --steps does."""
         old, model, storage = self.syncer, self.store.model, self.storage
         if storage is None or storage.checkpoint is None:
             raise ValueError("a syncer cannot restart without storage")
         term, saved = old.leader.term + 1, storage.checkpoint
-        config = replace(old.config, settings=old.settings, open_length=not old.steps)
+        settings = replace(old.settings, steps=steps or old.settings.steps)
+        config = replace(old.config, settings=settings, open_length=not old.steps)
         leader = Leader(config, term, term, self.now, self.heartbeat_seconds, guard=old.leader.guard)
         model = GlobalModel(model.plan, config.settings, saved.snapshot, model.static)
         FragmentStore.__init__(self.store, model, term)  # resets its state, but keeps a subclass's behavior

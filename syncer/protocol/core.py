@@ -278,18 +278,14 @@ class SyncerCore:
         length, count = run_length(starters), len(starters)
         self.loss_should_fall = starters[0].loss_should_fall
         announces_length = length.steps > 0 or self.steps == 0
-        has_keys = self.config.key is not None  # without keys, anyone may end the run anyway
         compensation = self.settings.compensation
         declared = Job.of(length).global_steps(count, compensation) if length.is_shared else length.steps
         self._fix_length(declared, shares_epochs=length.is_shared)
         shares_epochs = self.settings.shares_epochs and length.is_shared
         if shares_epochs:
-            # One key can start the run under many names, so only the operator can vouch for their number.
-            announced = max(self.config.learners, self.config.wait_for)
-            trusted = max(1, min(count, announced)) if has_keys else 0
-            self.rounds.share_epochs(self.steps, count, Job.of(length), site=site_of(starters[0]), trusted=trusted)
+            self.rounds.share_epochs(self.steps, count, Job.of(length), site=site_of(starters[0]))
         else:
-            self.rounds.set_length(self.steps, count, length.passes_per_step(count), limits_pace=has_keys)
+            self.rounds.set_length(self.steps, count, length.passes_per_step(count))
         if announces_length:
             message = (
                 Job.of(length).describe(count, compensation) if shares_epochs else length.describe(self.steps, count)

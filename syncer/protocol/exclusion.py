@@ -161,7 +161,7 @@ class LossScreen:
         accusers = [peer for peer in lower if own.is_beyond_noise(own.streaks[peer], peers[peer])]
         is_high = 2 * len(accusers) > len(limits)
         is_lasting = is_high and any(own.streaks[peer].reports >= WARNING_REPORTS for peer in accusers)
-        is_trusted = not self._has_keys or _is_trusted(accusers, others, senior=site[0].name)
+        is_trusted = not self._has_keys or _is_trusted(accusers, others, oldest=site[0].name)
         # A dataset of another size may just be harder. And of two learners, either may be the wrong one.
         alike = [each for each in site if each.name in accusers and each.dataset_size == learner.dataset_size]
         is_confirmed = is_high and is_trusted and len(alike) > 1
@@ -204,17 +204,17 @@ def _may_answer_soon(member: Member, now: float) -> bool:
     return now - member.heard_at < ABSENCE_SECONDS and not is_hung
 
 
-def _is_trusted(accusers: Collection[str], peers: Collection[str], senior: str) -> bool:
+def _is_trusted(accusers: Collection[str], peers: Collection[str], oldest: str) -> bool:
     """Whether the peers that find a loss too high can be trusted not to be one attacker under several names.
 
     The syncer does not see keys. But a key permits only NAME and NAME-*, so names with different first words have
-    different keys. If all peers could have the same key, only seniority cannot be forged, as in `PaceLimit`.
+    different keys. If all peers could have the same key, the oldest must agree, since no key can forge its age.
     """
 
     def has_several_keys(names: Collection[str]) -> bool:
         return len({name.partition("-")[0] for name in names}) > 1
 
-    return has_several_keys(accusers) if has_several_keys(peers) else senior in accusers
+    return has_several_keys(accusers) if has_several_keys(peers) else oldest in accusers
 
 
 def _largest_spike(losses: Sequence[float]) -> float:

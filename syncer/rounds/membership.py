@@ -159,8 +159,6 @@ class Member:
     """The learner's reported step time, or the measured one if its step counter contradicts the report."""
     best_pacer_at: float = float("-inf")
     """When this learner was last the best candidate for pacer, the learner whose steps count as global steps."""
-    is_too_fast: bool = False
-    """Whether the learner reports more steps than `PaceLimit` allows, so that the run's clock ignores it."""
     is_excluded: bool = False
     """Whether the learner's work is discarded because its loss is far too high (protocol/exclusion.py)."""
     leaving: bool = False
@@ -456,7 +454,7 @@ class Membership:
 
     def typical_step_seconds(self) -> float:
         """Return the median step time of the awaited members, weighted by token rate; 0 while there are none."""
-        members = [member for member in self.awaited() if not member.is_too_fast]
+        members = self.awaited()
         if not members:
             return 0.0
         members = prefer(members, lambda member: not member.is_idle)

@@ -141,8 +141,6 @@ class Rounds:
             self.outage.returning.remove(member.name)
             self.outage.ended()
         self.accounts.ledger.report(member.who, heartbeat.tokens)
-        if (limit := self.clock.pacing.limit) is not None:
-            limit.check(self.members, member, self.clock.t, self.outage.returning)
         if self.is_running:
             self.clock.count(member, heartbeat.local_steps)
         if self._is_survey_due(now):
@@ -226,19 +224,17 @@ class Rounds:
 
     # --- decisions of the syncer and the user ------------------------------------------------------------------------
     @recorded
-    def set_length(self, steps: int, starters: int, passes_per_step: float, *, limits_pace: bool = False) -> None:
+    def set_length(self, steps: int, starters: int, passes_per_step: float) -> None:
         """Start a run of `steps` global steps with its first `starters` learners."""
-        self.clock.pacing.start_counting(starters, passes_per_step, limits_pace=limits_pace)
+        self.clock.pacing.start_counting(starters, passes_per_step)
         self.clock.set_length(steps)
 
     @recorded
-    def share_epochs(
-        self, steps: int, starters: int, job: Sequence[Any], *, site: str = SHARED_SITE, trusted: int = 0
-    ) -> None:
+    def share_epochs(self, steps: int, starters: int, job: Sequence[Any], *, site: str = SHARED_SITE) -> None:
         """Start a run of `steps` global steps whose learners split the dataset's rows. `job` has a `Job`'s fields."""
-        self.shared = SharedEpochs(Job(*job), starters, self.settings.compensation, site=site, trusted=trusted)
+        self.shared = SharedEpochs(Job(*job), starters, self.settings.compensation, site=site)
         self.shared.skip(Fraction(self.clock.t, steps))
-        self.clock.pacing.start_counting(starters, self.shared.job.epochs / steps, limits_pace=False)
+        self.clock.pacing.start_counting(starters, self.shared.job.epochs / steps)
         self.clock.set_length(steps)
 
     @recorded

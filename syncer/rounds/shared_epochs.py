@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Any
@@ -37,7 +37,7 @@ from ...common.epochs import (
     stretch_for,
     without,
 )
-from .length import MAX_SPEEDUP, RETURN_SECONDS, UNTIMED_STEP_SECONDS
+from .length import RETURN_SECONDS
 from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
 
 LEASE_SECONDS, LEASE_STEPS = 60.0, 128
@@ -48,6 +48,8 @@ EXPIRY_SECONDS, EXPIRY_STEPS = 10.0, 32
 """A learner's assigned dataset rows may go to others once it has made no progress for EXPIRY_SECONDS or EXPIRY_STEPS
 typical steps, whichever is longer.
 """
+UNTIMED_STEP_SECONDS = 1.0
+"""The step time assumed until a learner has timed a step, while all are loading data or compiling."""
 STRETCH_TOLERANCE = 0.01
 """Runs with several learners make extra passes over the data. These are replanned only if the remaining work would
 change by more than this fraction, since measured speeds fluctuate.
@@ -77,8 +79,6 @@ class SharedEpochs:
         starters: The number of learners at the start. A global step is as much work as one step of each of them.
         compensation: See `RunSettings.compensation`.
         site: The first learner's `Member.site`, which identifies the dataset if that learner gave a hash.
-        trusted: With keys, how many starters the operator has announced, at least 1. Learners that report rows far
-            faster than this many could are distrusted. 0 means no limit.
 
     Attributes:
         passes: Passes over the data by all learners, including steps on rows that were not leased.
@@ -86,8 +86,8 @@ class SharedEpochs:
         steps_per_second: Global steps per second, at the learners' current speeds.
     """
 
-    def __init__(self, job: Job, starters: int, compensation: Compensation, *, site: str, trusted: int) -> None:
-        self.job, self._starters, self._trusted = job, starters, trusted
+    def __init__(self, job: Job, starters: int, compensation: Compensation, *, site: str) -> None:
+        self.job, self._starters = job, starters
         self.passes, self.refills, self.steps_per_second = 0.0, 0, 0.0
         self._compensation, self._site = compensation, site
         self._done, self._remaining, self._end = 0, job.total, job.total
@@ -96,9 +96,6 @@ class SharedEpochs:
         self._unleased: list[Range] = [(0, job.total)]
         self._holders: dict[str, _Holder] = {}
         self._learners = 1.0
-        self._allowance = 0.0
-        """The number of rows that learners other than the oldest may still report as done. It limits false reports."""
-        self._updated_at = math.inf
 
     def skip(self, fraction: Fraction) -> None:
         """Start after this fraction of the job, because the run continues from a checkpoint of another run."""
@@ -142,8 +139,7 @@ class SharedEpochs:
         self._track(members, now)
         if returning:
             return
-        senior = next((member for member in members.by_name.values() if member.wants_rows), None)
-        self._count_reports(members, senior, now)
+        self._count_reports(members, now)
 
         workers = self._workers(members, now) if len(members.staying()) >= quorum else []
         for name in self._holders.keys() - {member.name for member in workers}:
@@ -160,7 +156,7 @@ class SharedEpochs:
         self._refill(self._targets(active, speeds, step_seconds))
 
     def _workers(self, members: Membership, now: float) -> list[Member]:
-        """Return the learners that are assigned dataset rows, in the order of their first joins."""
+        """Return the learners that are assigned dataset rows."""
         eligible = [member for member in members.by_name.values() if self._takes_part(member)]
         if all(member.is_out_of_data or now - member.heard_at >= RETURN_SECONDS for member in eligible):
             # Nobody will train on the job's rows anymore. Steps on other data count instead, so that the run ends.
@@ -168,13 +164,12 @@ class SharedEpochs:
         return [member for member in eligible if member.wants_rows]
 
     def _speeds(self, workers: list[Member], untimed_step_seconds: float) -> dict[str, float]:
-        """Return each learner's rows per second. In a run with keys, they are bounded relative to the oldest one's."""
+        """Return each learner's rows per second."""
         speeds = {}
         for member in workers:
             step_seconds = member.credible_step_seconds if member.step_seconds else untimed_step_seconds
             speeds[member.name] = self._batch(member) / step_seconds
-        limit = MAX_SPEEDUP * speeds[workers[0].name] if self._trusted else math.inf
-        return {name: min(speed, limit) for name, speed in speeds.items()}
+        return speeds
 
     def has_same_data(self, member: Member) -> bool:
         has_other_size = self.job.rows and member.dataset_size not in (0, self.job.rows)
@@ -187,9 +182,10 @@ class SharedEpochs:
     def _batch(self, member: Member) -> float:
         return self.job.batch(member.epochs_per_step)
 
-    def _global_batch(self, learners: int) -> float:
-        """Return by how many rows the job advances when this many equal learners each take one step."""
-        return learners * self.job.total / self.job.steps / stretch_for(learners, self._compensation)
+    @property
+    def _global_batch(self) -> float:
+        """By how many rows the job advances in one global step."""
+        return self._starters * self.job.total / self.job.steps / stretch_for(self._starters, self._compensation)
 
     @property
     def _progress(self) -> int:
@@ -212,35 +208,18 @@ class SharedEpochs:
             if self._takes_part(member):
                 self.passes += new_steps * self._batch(member) * self.job.epochs / self.job.total
 
-    def _count_reports(self, members: Membership, senior: Member | None, now: float) -> None:
-        """Mark the reported rows as done.
-
-        As in `PaceLimit`, a run with keys trusts only the *senior*, the learner that joined first. All other names
-        share one allowance, which grows with time at the senior's pace. Reports beyond it are counted later.
-        """
-        elapsed, self._updated_at = max(0.0, now - self._updated_at), now
+    def _count_reports(self, members: Membership, now: float) -> None:
+        """Mark the dataset rows that the learners have trained on as done."""
         reporters = [member for member in members.by_name.values() if not member.is_excluded]
-        if senior is None or not self._trusted:
-            self._complete(reporters, self._remaining, now)
-            return
-        senior_steps = elapsed / (senior.step_seconds or UNTIMED_STEP_SECONDS)
-        earned = (MAX_SPEEDUP - 1) * senior_steps * self._global_batch(self._trusted)
-        self._allowance = min(self._allowance + earned, self.job.total)
-        self._complete([senior], self._remaining, now)
-        self._allowance -= self._complete(reporters, int(self._allowance), now)
-
-    def _complete(self, reporters: Iterable[Member], limit: int, now: float) -> int:
-        """Mark at most `limit` of the dataset rows that these learners have trained on as done. Return how many."""
         trained = joined(sorted(each for member in reporters if member.heartbeat for each in member.heartbeat.trained))
-        self._unleased, total = _advance(self._unleased, trained, limit)
+        self._unleased, total = _advance(self._unleased, trained)
         for holder in self._holders.values():
-            holder.ranges, count = _advance(holder.ranges, trained, limit - total)
+            holder.ranges, count = _advance(holder.ranges, trained)
             total += count
             if 2 * count >= holder.batch:  # a row now and then must not keep a whole lease from expiring
                 holder.advanced_at = now
         self._done += total
         self._remaining -= total
-        return total
 
     def _measure(self, active: list[Member], speeds: Mapping[str, float]) -> None:
         """Update the values from which the learners estimate the run's progress and scale their learning rates."""
@@ -249,7 +228,7 @@ class SharedEpochs:
         for name, speed in speeds.items():
             self._holders[name].speedup = min(max(1.0, total / speed), self.job.steps)
         self._learners = max(1.0, 1 / math.fsum((speed / total) ** 2 for speed in timed))
-        self.steps_per_second = total / self._stretch / self._global_batch(self._starters)
+        self.steps_per_second = total / self._stretch / self._global_batch
 
     # --- extra passes ------------------------------------------------------------------------------------------------
     def _update_stretch(self, speeds: Sequence[float]) -> None:
@@ -281,8 +260,7 @@ class SharedEpochs:
 
         targets = dict.fromkeys(speeds, 0)
         for member in active:
-            # A huge batch, true or not, must not keep all rows from the others.
-            batch = min(self._batch(member), MAX_SPEEDUP * self._global_batch(self._starters))
+            batch = self._batch(member)
             steps = math.ceil(speeds[member.name] * min(seconds_left, lease_seconds) / batch - 1e-6)
             targets[member.name] = math.ceil(max(1, steps) * batch)
         return targets
@@ -328,7 +306,6 @@ class SharedEpochs:
             "job": list(self.job),
             "starters": self._starters,
             "site": self._site,
-            "trusted": self._trusted,
             "progress": [self._done, self.passes, self._learners],
             "rest": [self._remaining, self._end, self._stretch],
             "unleased": list(self._unleased),
@@ -339,7 +316,7 @@ class SharedEpochs:
 
     @classmethod
     def from_json(cls, state: Mapping[str, Any], compensation: Compensation, now: float) -> SharedEpochs:
-        epochs = cls(Job(*state["job"]), state["starters"], compensation, site=state["site"], trusted=state["trusted"])
+        epochs = cls(Job(*state["job"]), state["starters"], compensation, site=state["site"])
         epochs._done, epochs.passes, epochs._learners = state["progress"]
         epochs._remaining, epochs._end, epochs._stretch = state["rest"]
         epochs._unleased = joined(state["unleased"])
@@ -348,8 +325,8 @@ class SharedEpochs:
         return epochs
 
 
-def _advance(ranges: Sequence[Range], trained: Sequence[Range], limit: int) -> tuple[list[Range], int]:
-    """Remove at most `limit` trained positions from the starts of `ranges`. Returns the rest, and the number removed.
+def _advance(ranges: Sequence[Range], trained: Sequence[Range]) -> tuple[list[Range], int]:
+    """Remove the trained positions from the starts of `ranges`. Returns the rest, and the number removed.
 
     Learners work through each range from its start. Ignoring other positions means that a false report cannot split
     the ranges into ever more pieces. `trained` must be sorted and disjoint.
@@ -358,7 +335,7 @@ def _advance(ranges: Sequence[Range], trained: Sequence[Range], limit: int) -> t
     for start, stop in ranges:
         index = bisect_right(trained, start, key=lambda each: each[0])
         trained_until = trained[index - 1][1] if index else 0
-        count = max(0, min(trained_until - start, stop - start, limit - removed))
+        count = max(0, min(trained_until, stop) - start)
         rest.append((start + count, stop))
         removed += count
     return joined(rest), removed

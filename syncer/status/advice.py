@@ -22,7 +22,6 @@ Kind = Literal[
     "outlier",
     "duplicate_batches",
     "zero_deltas",
-    "pace_limited",
     "main_loss",
 ]
 """The kinds of warnings, which also name their log events. `main_loss` is never logged, as it varies early in a run."""
@@ -73,7 +72,6 @@ def advise(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> list[Advice]:
     """
     found = [
         Advice("blocked", "", _why_blocked(run, learners)),
-        Advice("pace_limited", "", _pace_limit(run, learners)),
         Advice("main_loss", "", _main_loss(run)),
     ]
     for learner in learners:
@@ -116,17 +114,6 @@ def _main_loss(run: RunMetrics) -> str:
     if overwritten and total and overwritten > tokens:  # otherwise most of the loss would remain unexplained
         message += f". Another {overwritten / total:.0%} were overwritten by updates, which is normal"
     return message
-
-
-def _pace_limit(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> str:
-    too_fast = [learner for learner in learners if learner.too_fast_for]
-    if run.is_over or not too_fast:
-        return ""
-    names, senior = first_names([learner.name for learner in too_fast]), too_fast[0].too_fast_for
-    return (
-        f"the steps of {names} do not count toward the run's length, because they claim to be implausibly faster "
-        f"than those of {senior}, which joined earlier; if that is true, stop {senior}, and otherwise revoke their key"
-    )
 
 
 # --- why nothing is merged -------------------------------------------------------------------------------------------

@@ -299,8 +299,6 @@ class StatusTracker:
         oldest_call = min(rounds.open.calls.values(), key=lambda call: call.slot, default=None)
         answer = oldest_call.answers.get(member.who) if oldest_call else None
         is_done = oldest_call is not None and member.is_done_with(oldest_call.fragment)
-        senior = rounds.clock.pacing.limit.senior if rounds.clock.pacing.limit else None
-        is_too_fast = member.is_too_fast and member.state == "live"
         return learner_metrics(
             rounds,
             member,
@@ -309,7 +307,6 @@ class StatusTracker:
             idle=member.is_idle or member.leaving,
             can_answer=member.name in awaited,
             has_answered=is_done or (answer is not None and rounds.open.is_credible(answer)),
-            too_fast_for=senior.name if senior and is_too_fast else "",
             rejected_reason="" if member.state == "left" else self.rejections.repeated(member.who),
             duplicate_of=self.duplicates.duplicate_of.get(member.who, ""),
             zero_deltas=self._zero_deltas.are_all_zero(member.name),

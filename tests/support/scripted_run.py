@@ -68,6 +68,7 @@ class Run:
         wait_for: int = 0,
         max_time: float = 0.0,
         guard: Guard | None = None,
+        key: Path | None = None,
         **given: Any,
     ) -> None:
         given.setdefault("adopt", "rebase")
@@ -82,6 +83,7 @@ class Run:
             open_length="steps" not in given,
             wait_for=wait_for,
             max_time=max_time,
+            key=key,
         )
         rounds = Rounds(settings, [128] * 4, TERM, open_tape(tape, settings, [128] * 4, term=TERM))
         self.network = VirtualNetwork(

@@ -248,6 +248,17 @@ def test_nobody_trains_past_the_end_during_a_syncer_outage(pacer_steps: int) -> 
     assert other.session.local_steps == pytest.approx(100, abs=8)
 
 
+@pytest.mark.parametrize("away_seconds", [5, 20])
+def test_a_slow_first_learner_that_restarts_with_the_syncer_does_not_prolong_a_keyed_run(away_seconds: float) -> None:
+    run, length = Run(3, storage=VirtualStorage(0.01), key=Path("syncer.key"), limit_seconds=400), ScriptLength(400)
+    run.add("a", length, lambda me: me.train(1.0, range(10)))
+    fast = [run.add(name, length, lambda me: me.train(0.1), at=0.5) for name in "bc"]
+    run.network.at(9, partial(run.network.kill_syncer, away_seconds))
+    restarted = run.add("a", length, lambda me: me.train(1.0), at=9 + away_seconds)
+    run.finish(restarted, *fast)
+    assert [learner.session.local_steps for learner in fast] == pytest.approx([400, 400], rel=0.02)
+
+
 def test_steps_that_a_fast_pacer_never_took_are_not_counted() -> None:
     run = Run(2, storage=VirtualStorage(0.01))
     fast = run.add("a", ScriptLength(steps=150), lambda me: me.train(0.1, range(50)))

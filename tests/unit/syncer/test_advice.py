@@ -96,12 +96,6 @@ def test_lost_work_gets_its_bottleneck_and_a_sync_interval(
     assert f"--sync-every {sync_every} " in advice.message
 
 
-def test_learners_that_exceed_the_pace_limit_share_one_warning() -> None:
-    (advice,) = advise(RUN, [learner("senior"), *(learner(name, too_fast_for="senior") for name in ("x-1", "x-2"))])
-    assert advice.kind == "pace_limited"
-    assert all(name in advice.message for name in ("senior", "x-1", "x-2"))
-
-
 @pytest.mark.parametrize("cause", LOST_CAUSES)
 def test_every_cause_of_lost_work_has_advice(cause: str) -> None:
     lost: dict[str, Any] = {"tokens_lost_late": 50} | {f"tokens_lost_{cause}": 200}

@@ -9,8 +9,8 @@ import pytest
 from decoupled_diloco.common.epochs import Job, Range, split
 from decoupled_diloco.common.net import frames
 from decoupled_diloco.common.net.messages import MAX_COUNT, SyncerHeartbeat
-from decoupled_diloco.syncer.rounds.length import MAX_SPEEDUP
 from decoupled_diloco.syncer.rounds.rounds import Rounds
+from decoupled_diloco.syncer.rounds.shared_epochs import EXPIRY_STEPS
 from rounds_driver import SIZES, RoundsDriver, Worker, driven
 
 JOB = Job(rows=100_000, epochs=1.0, total=100_000, steps=10_000)
@@ -18,7 +18,7 @@ JOB = Job(rows=100_000, epochs=1.0, total=100_000, steps=10_000)
 
 def started(starters: int = 1) -> tuple[RoundsDriver, Worker]:
     driver = driven(0)
-    driver.rounds.share_epochs(JOB.steps, starters, JOB, trusted=1)
+    driver.rounds.share_epochs(JOB.steps, starters, JOB)
     return driver, driver.join("honest", 1)
 
 
@@ -29,7 +29,7 @@ def report(driver: RoundsDriver, worker: Worker, *trained: Range, steps: int = 1
 
 @pytest.mark.parametrize(("names", "starters"), [(1, 1), (20, 1), (1, 16)])
 @pytest.mark.parametrize("epochs_per_step", [5e-324, 1e-4, 1e15])
-def test_all_names_together_shorten_a_run_32_times_at_most(names: int, starters: int, epochs_per_step: float) -> None:
+def test_absurd_speeds_and_rows_beyond_the_end_do_not_count(names: int, starters: int, epochs_per_step: float) -> None:
     driver, honest = started(starters)
     liars = [Worker(f"liar-{number}", 2 + number, step_seconds=1e-9) for number in range(names)]
     for liar in liars:
@@ -38,11 +38,11 @@ def test_all_names_together_shorten_a_run_32_times_at_most(names: int, starters:
         driver.tick(1.0)
         report(driver, honest, (0, 10 * second))
         for liar in 3 * liars:
-            report(driver, liar, (0, MAX_COUNT), steps=10**9)
-        assert second <= driver.rounds.clock.t <= MAX_SPEEDUP * second
+            report(driver, liar, (3 * JOB.total, MAX_COUNT), steps=10**9)
 
     shared = driver.rounds.shared
     assert shared is not None
+    assert 0 < shared.global_step(JOB.steps) <= driver.rounds.clock.t <= 10
     heartbeat = SyncerHeartbeat(run="run", term=1, state="running", t=0, steps=1, step_seconds=0, syncer=1)
     heartbeat = replace(heartbeat, job=shared.job, job_state=shared.state(), leases=shared.leases())
     assert frames.decode(frames.encode(heartbeat)) == heartbeat, "the liars cannot make the heartbeat invalid"
@@ -70,14 +70,14 @@ def test_another_length_at_a_restart_changes_the_epochs(done: int, steps: int) -
     assert [lease.ranges for lease in rounds.shared.leases()] == [((done, 10 * steps),)]
 
 
-def test_a_learner_that_claims_a_huge_batch_cannot_hoard_the_rows() -> None:
+def test_a_learner_that_claims_a_huge_batch_hoards_the_rows_only_until_its_lease_expires() -> None:
     driver, honest = started()
     driver.rounds.join("liar", 2, driver.now, epochs_per_step=1.0)
     liar, shared = Worker("liar", 2, step_seconds=1.0), driver.rounds.shared
     assert shared is not None
-    for _ in range(300):
+    for second in range(300):
         driver.tick(1.0)
         leases = {lease.name: lease.ranges for lease in shared.leases()}
-        assert leases["honest"]
+        assert leases["honest"] or second <= EXPIRY_STEPS
         report(driver, honest, *split(leases["honest"], 10)[0])
         report(driver, liar, *split(leases["liar"], 1)[0])
