@@ -9,22 +9,27 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
+from typing import TypeGuard
 
 from ..common.config import CHUNK_BYTES, TaskSettings
 from ..common.errors import Malformed, SettingError
 from ..common.files import replacing
 from ..common.net.messages import MAX_DATA_BYTES
+from .data_files import decompressed_sizes
 from .options import is_hub_dataset
+from .pretrained import explained, require
+from .rows import is_dataset_repository
 from .task import unreadable
 from .text_task import files_under
 
 MAX_CONTENT_BYTES = 256 * 2**20
+MAX_DECOMPRESSED_BYTES = 2**30
 MAX_INDEX_BYTES = MAX_DATA_BYTES - MAX_CONTENT_BYTES
 MAX_FILES, MAX_PATH_BYTES = 10_000, 255
 _COPY_IT = "omit --share-data, copy the data to each machine, and pass it as --data there"
 
 
-def can_share(task: TaskSettings | None) -> bool:
+def can_share(task: TaskSettings | None) -> TypeGuard[TaskSettings]:
     """Return whether --share-data is allowed for `task`: only the built-in text and --model tasks qualify.
 
     They read untrusted files safely, whereas a task from another package might unpickle them.
@@ -45,8 +50,31 @@ def check_shareable(data: Path | None, task: TaskSettings | None) -> None:
         )
     try:
         next(pack(data))
+        check_content(data, task)
+    except Malformed as error:
+        raise SettingError(f"cannot share {data}, because {error.detail}; {_COPY_IT}") from error
     except OSError as error:
         raise unreadable(str(data), error) from error
+
+
+def check_content(data: Path, task: TaskSettings) -> None:
+    """Check that a learner of `task` will read `data` as plain files of bounded size.
+
+    Raises:
+        Malformed: The data is a dataset repository, or too large.
+        SettingError: A file cannot be read.
+    """
+    if is_dataset_repository(data):  # the only kind of local path that is passed to the datasets library
+        raise Malformed("archive", "its README.md is a dataset card, which could name any file on a learner's machine")
+    if not task.model:  # the text task decompresses nothing
+        return
+    require("pyarrow")
+    total = 0
+    for file in files_under(data) if data.is_dir() else [data]:
+        with explained(f"cannot read {file}"):
+            for size in decompressed_sizes(file):
+                if (total := total + size) > MAX_DECOMPRESSED_BYTES:
+                    raise Malformed("archive", "it has more than 1 GiB when it is decompressed")
 
 
 def write_archive(data: Path, target: Path) -> None:
@@ -74,10 +102,15 @@ def pack(data: Path) -> Iterator[bytes]:
         raise SettingError(f"{data} has {total / 2**20:.1f} MiB, but --share-data sends at most 256 MiB; {_COPY_IT}")
     if len(files) > MAX_FILES or len(index) > MAX_INDEX_BYTES:
         raise SettingError(f"{data} has {len(files):,} files, too many for --share-data; combine them, or {_COPY_IT}")
+    own_files = {root.resolve() / name for name in sizes} if data.is_dir() else {data.resolve()}
     for name in sizes:
-        with (root / name).open("rb") as file:
-            if problem := _problem(name, file.read(3)):
-                raise SettingError(f"cannot share {data}: {problem}; rename or move that file, or {_COPY_IT}")
+        if problem := _name_problem(name):
+            raise SettingError(f"cannot share {data}: {problem}; rename or move that file, or {_COPY_IT}")
+        if (target := (root / name).resolve()) not in own_files:
+            raise SettingError(
+                f"cannot share {data}: {name} links to {target}, which is hidden or outside that folder; remove the "
+                "link, or replace it with a copy of the file"
+            )
     yield index
     for name, size in sizes.items():
         with (root / name).open("rb") as file:
@@ -100,24 +133,15 @@ def unpack(archive: memoryview) -> dict[str, memoryview]:
         raise Malformed("archive", "its list of files does not match its contents")
     for name, size in sizes.items():
         files[name], offset = archive[offset : offset + size], offset + size
-        if problem := _problem(name, bytes(files[name][:3])):
+        if problem := _name_problem(name):
             raise Malformed("archive", problem)
         if any(str(parent) in sizes for parent in PurePosixPath(name).parents):
             raise Malformed("archive", f"{name!r} is inside another file")
     return files
 
 
-def _problem(name: str, first_bytes: bytes) -> str:
-    """Return why a file is unsafe to unpack on a learner's machine, or '' if it is safe.
-
-    Unsafe are paths that are hidden, too long, leave the folder or have special characters, and Hugging Face dataset
-    cards, which can point to any local file.
-    """
-    stays_inside = all(part and not part.startswith(".") for part in name.split("/"))
-    # The datasets library reads "::" as a chain of URLs, and expands variables.
-    is_literal = name.isprintable() and not any(special in name for special in ("::", "$", "\\"))
-    if not (stays_inside and is_literal) or len(name.encode()) > MAX_PATH_BYTES:
-        return f"the file name {name[:80]!r} is not allowed"
-    if name.casefold() == "readme.md" and first_bytes == b"---":
-        return f"{name} is a dataset card, which could make a learner read any file on its machine"
-    return ""
+def _name_problem(name: str) -> str:
+    """Return why a path is unsafe to create on a learner's machine, or '' if it is safe."""
+    stays_inside = "\\" not in name and all(part and not part.startswith(".") for part in name.split("/"))
+    is_allowed = stays_inside and name.isprintable() and len(name.encode()) <= MAX_PATH_BYTES
+    return "" if is_allowed else f"the file name {name[:80]!r} is not allowed"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from importlib import import_module
@@ -44,7 +45,7 @@ class HuggingFaceTask(Task):
     has_small_evaluations = False
 
     def check(self) -> None:
-        require("transformers", "datasets", *(["peft"] if self.settings.lora else []))
+        require("transformers", "datasets", "jinja2", "pyarrow", *(["peft"] if self.settings.lora else []))
 
     # --- model -------------------------------------------------------------------------------------------------------
     @property
@@ -398,11 +399,11 @@ def load_config(folder: Path, name: str) -> Any:
         import transformers
 
         transformers.utils.logging.disable_progress_bar()
-        # A configuration can name kernels on the Hub, which transformers would download and run.
-        built_in = {"attn_implementation": None, "experts_implementation": None}
-        config = transformers.AutoConfig.from_pretrained(
-            folder, local_files_only=True, trust_remote_code=False, **built_in
-        )
+        config = transformers.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        # A configuration can name kernels on the Hub, which transformers would download and run. Keyword arguments do
+        # not prevent that: in transformers 5.6, the file's private keys override them.
+        config._attn_implementation = "eager" if config.output_attentions else None  # noqa: SLF001
+        config._experts_implementation = None  # noqa: SLF001
     remedy = "use your own script for it (docs/train/trainers.md)"
     if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         raise SettingError(f"model {name} ({config.model_type}) is not a causal language model; {remedy}")
@@ -415,7 +416,15 @@ def load_tokenizer(folder: Path, name: str) -> Any:
     with explained(f"cannot load the tokenizer of model {name}"):
         from transformers import AutoTokenizer
 
-        return AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        tokenizer = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+    # Before transformers 5.10, save_pretrained() uses these names as paths without checking them.
+    for template in tokenizer.chat_template if isinstance(tokenizer.chat_template, dict) else ():
+        if not re.fullmatch(r"[\w .-]+", str(template)):
+            raise SettingError(
+                f"model {name} has a chat template named {template!r}, which is not a plain file name; rename it, or "
+                "use a different model"
+            )
+    return tokenizer
 
 
 def load_model(folder: Path, name: str, dtype: str, *, pretrained: bool) -> Any:

@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from http import HTTPStatus
 from importlib import import_module
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 from textwrap import shorten
@@ -34,13 +35,25 @@ _SMALL_FILES = ["*.json", "*.jinja", "*.txt", "*.model"]
 _LOCAL_ERRORS = (errno.ENOSPC, errno.EIO, errno.ENETUNREACH, errno.EHOSTUNREACH)
 _WEIGHTS = "model*.safetensors"
 _TOKENIZER_PATHS = ("fast_tokenizer_files", "gguf_file", "init_inputs", "merges", "vocab")
+_TOKENIZER_CLASS = re.compile(r"\w*(Tokenizer|TokenizerFast|Backend)")
+_SAFE_VERSIONS = {"jinja2": "3.1.6", "pyarrow": "15", "transformers": "5.6"}
+"""Lower bounds of the libraries that parse what a hub supplies. With older ones, a template, a Parquet file or a
+configuration can run code. pip enforces these bounds only if this package is installed with its huggingface extra."""
 
 
 def require(*libraries: str) -> None:
-    """Raise MissingLibrary unless these libraries are installed."""
+    """Raise MissingLibrary unless these libraries are installed, in versions that are safe for untrusted files."""
     for library in libraries:
         if find_spec(library) is None:
             raise MissingLibrary.of("a Hugging Face model", library, extra="huggingface")
+        if (least := _SAFE_VERSIONS.get(library)) and _release(found := version(library)) < _release(least):
+            raise MissingLibrary(
+                f"{library} {found} is too old to read untrusted files safely; run: pip install '{library}>={least}'"
+            )
+
+
+def _release(text: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", text)]
 
 
 @contextmanager
@@ -121,7 +134,7 @@ def fetch(name: str, revision: str, *, trusted: bool, weights: bool) -> Path:
         trusted: Whether this machine's user gave the name. Only then are local paths and the Hub token used.
         weights: Whether the weights are needed too.
     """
-    if trusted and Path(name).is_dir():
+    if is_own_folder := trusted and Path(name).is_dir():
         folder = Path(name)
     elif _HUB_NAME.fullmatch(name):
         folder = _download(name, revision or None, trusted=trusted, weights=weights)
@@ -133,7 +146,8 @@ def fetch(name: str, revision: str, *, trusted: bool, weights: bool) -> Path:
         raise SettingError(f"model {name} is an adapter; set --model to its base model, or a merged model")
     if not (folder / "config.json").is_file():
         raise SettingError(f"model {name} has no config.json; set --model to a model written by save_pretrained()")
-    check_references(name, folder, trusted=trusted)
+    # A user who passes the name of a gated model permits its download, but the run's owner may have written it.
+    check_references(name, folder, trusted=is_own_folder)
     if weights:
         _check_weights(name, folder)
     return folder
@@ -208,15 +222,31 @@ def check_references(name: str, folder: Path, *, trusted: bool) -> None:
             raise SettingError(
                 f"model {name} sets configuration_files; set --model to a copy with a single config.json"
             )
-        for file in () if trusted else ("tokenizer_config.json", "special_tokens_map.json"):
+        for file in () if trusted else ("config.json", "tokenizer_config.json", "special_tokens_map.json"):
             for key, value in _read_json(folder / file).items():
-                # Many published tokenizers contain stale paths from their author's machine, which are harmless.
-                names_local_file = key.endswith("_file") and os.path.lexists(str(value))
-                if value and (key in _TOKENIZER_PATHS or names_local_file):
+                # transformers accepts any of its classes here, and a model's class would load kernels and pickles.
+                is_other_class = key == "tokenizer_class" and value and not _TOKENIZER_CLASS.fullmatch(str(value))
+                # Each key becomes an attribute, and these would hide a nested configuration's kernels from load_config.
+                replaces_internals = re.search(r'"(sub_configs|__dict__)"', json.dumps({key: value}))
+                is_unsafe = replaces_internals if file == "config.json" else value and _names_file(key, value)
+                if is_other_class or is_unsafe:
                     raise SettingError(
-                        f"{file} of model {name} can read local files through {key!r}; if you trust the model, pass "
-                        f"--model {name}"
+                        f"{file} of model {name} can load other files through {key!r}; if you trust the model, "
+                        "download it, and pass its folder as --model"
                     )
+
+
+def _names_file(key: str, value: Any) -> bool:
+    """Return whether a tokenizer's argument names a URL or a local file. Each class has its own such arguments."""
+    if key in _TOKENIZER_PATHS:
+        return True
+    if isinstance(value, dict):
+        return any(_names_file(*item) for item in value.items())
+    if isinstance(value, list):
+        return any(_names_file(key, item) for item in value)
+    if key.endswith("_file"):  # many tokenizers contain stale paths from their author's machine, which are harmless
+        return os.path.lexists(str(value)) or "://" in str(value)
+    return isinstance(value, str) and os.path.isfile(value)  # noqa: PTH113 never raises
 
 
 def _check_weights(name: str, folder: Path) -> None:

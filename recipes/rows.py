@@ -1,4 +1,4 @@
-"""The rows of --data for a Hugging Face model: read through `datasets`, validated, split and shuffled.
+"""The rows of --data for a Hugging Face model: read, validated, split and shuffled.
 
 Every source is read as a stream. A source of up to MEMORY_BYTES stays in memory. For a larger source, only that first
 part is validated before training and used for evaluation.
@@ -6,12 +6,8 @@ part is validated before training and used for evaluation.
 
 from __future__ import annotations
 
-import codecs
-import glob
-import gzip
 import hashlib
 import json
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +17,7 @@ import numpy as np
 
 from ..common.config import TaskSettings
 from ..common.errors import SettingError
+from .data_files import format_of, invalid_row, read_lines, read_records
 from .options import is_hub_dataset
 from .pretrained import explained
 from .task import check_exists
@@ -31,15 +28,6 @@ SHUFFLE_ROWS = 2_000
 STREAMED_SHARE = 1 / 16
 """Probability with which each row is used in one pass over a dataset that is too large for memory. Without sampling,
 all learners and all their restarts would train on the same first rows."""
-_FORMATS = {".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json", ".parquet": "parquet", ".csv": "csv", ".tsv": "tsv"}
-_FIRST_BYTES = {
-    "parquet": rb"PAR1",
-    "jsonl": rb'\s*\{ ?"',
-    "json": rb'\s*\[\s*\{\s*"',
-    "csv": rb'[\w"]*(,[\w"]+)+\r?\n',
-    "tsv": rb'[\w"]+(\t[\w"]+)+\r?\n',
-}
-_COMPRESSED = (".gz", ".bz2", ".xz", ".zst")
 Message = dict[str, Any]
 
 
@@ -106,7 +94,7 @@ class Rows:
         """Whether this dataset contains every file of `path`, so that evaluating on `path` would use training data."""
         own, other = self._path.resolve(), path.resolve()
         is_inside = other.exists() and other.is_relative_to(own)
-        return own == other or (is_inside and not _is_dataset_repository(own))
+        return own == other or (is_inside and not is_dataset_repository(own))
 
     @property
     def is_countable(self) -> bool:
@@ -139,7 +127,7 @@ class Rows:
         check_exists(path)
         problem = f"{path} is not a local path, and cannot be read from the Hugging Face Hub"
         with explained(problem if is_hub_dataset(path) else f"cannot read dataset {path}"):
-            if is_hub_dataset(path) or _is_dataset_repository(path):
+            if is_hub_dataset(path) or is_dataset_repository(path):
                 name, subset, split, *_ = *str(path).split(":"), "", ""
                 table = _stream(name, name=subset or None, split=split or "train")
                 if random is None:
@@ -156,23 +144,12 @@ class Rows:
                 yield from self._read_file(file)
 
     def _read_file(self, file: Path) -> Iterator[Row]:
-        kind = _format_of(file)
+        kind = format_of(file)
         if kind == "text":
             yield from _pieces(file, max(2_000, 8 * self._settings.sequence_length))
-        elif kind == "jsonl":  # the library's JSON reader does not report which line is invalid
-            for place, line in _lines(file):
-                if line.strip():
-                    try:
-                        record = json.loads(line.rstrip())
-                    except json.JSONDecodeError as error:
-                        raise _invalid(place, f"invalid JSON ({error.msg}, column {error.colno})") from error
-                    yield from self._parse(place, record)
         else:
-            kind, options = ("csv", {"sep": "\t"}) if kind == "tsv" else (kind, {})
-            table = _stream_file(kind, file, **options)
-            if kind == "csv":  # keep answers such as 007 and None as they are written
-                table = _stream_file(kind, file, converters=dict.fromkeys(next(iter(table), ()), str), **options)
-            yield from self._parse_table(f"{file}, row", table)
+            for place, record in read_records(file, kind):
+                yield from self._parse(place, record)
 
     def _parse_table(self, place: str, records: Iterable[Any]) -> Iterator[Row]:
         for number, record in enumerate(records, 1):
@@ -187,7 +164,7 @@ class Rows:
 def parse_row(place: str, record: Any, columns: Mapping[str, str]) -> Iterator[Row]:
     """Yield the row of one record, or nothing for an empty text. `columns` maps standard names to the record's."""
     if not isinstance(record, dict):
-        raise _invalid(place, "a row must be a JSON object")
+        raise invalid_row(place, "a row must be a JSON object")
     # A learner's private data may use the standard names, although the run's data does not.
     renamed = {name: record[column] for name, column in columns.items() if column in record}
     values = _without_nulls(record | renamed)
@@ -205,7 +182,7 @@ def parse_row(place: str, record: Any, columns: Mapping[str, str]) -> Iterator[R
         )
     elif "text" in kinds and "text" in values:
         if not isinstance(values["text"], str):
-            raise _invalid(place, "text must be a string")
+            raise invalid_row(place, "text must be a string")
         if values["text"].strip():
             yield Row(place, text=values["text"])
         return
@@ -216,7 +193,7 @@ def parse_row(place: str, record: Any, columns: Mapping[str, str]) -> Iterator[R
             "as --columns prompt=question,completion=answer"
         )
     if not any(message["role"] == "assistant" for message in row.messages[row.prompt_messages :]):
-        raise _invalid(place, "there is no reply with the role assistant to train on")
+        raise invalid_row(place, "there is no reply with the role assistant to train on")
     yield row
 
 
@@ -225,11 +202,11 @@ def _messages(place: str, value: Any, role: str = "") -> tuple[Message, ...]:
     if role and isinstance(value, str):
         return ({"role": role, "content": value},)
     if not isinstance(value, list) or not value:
-        raise _invalid(place, f"expected {'a string or ' if role else ''}a list of messages")
+        raise invalid_row(place, f"expected {'a string or ' if role else ''}a list of messages")
     for number, message in enumerate(value, 1):
         has_role = isinstance(message, dict) and isinstance(message.get("role"), str)
         if not has_role or not (isinstance(message.get("content"), str) or message.get("tool_calls")):
-            raise _invalid(place, f"message {number} needs the strings role and content")
+            raise invalid_row(place, f"message {number} needs the strings role and content")
     return tuple(map(_without_nulls, value))
 
 
@@ -238,32 +215,16 @@ def _without_nulls(record: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in record.items() if value is not None}
 
 
-def _invalid(place: str, problem: str) -> SettingError:
-    return SettingError(f"{place}: {problem}; fix or remove this row")
-
-
-def _is_dataset_repository(path: Path) -> bool:
+def is_dataset_repository(path: Path) -> bool:
     """Whether `path` is a local copy of a Hub dataset, whose card defines its files and splits."""
     card = path / "README.md"
     return card.is_file() and card.read_bytes().startswith(b"---")
 
 
-def _format_of(file: Path) -> str:
-    """Return the format by the file's suffix, or by its first bytes if the suffix does not tell."""
-    suffix = (file.with_suffix("") if file.suffix in _COMPRESSED else file).suffix.lower()
-    if suffix in ("", ".json"):
-        with file.open("rb") as opened:
-            start = (gzip.GzipFile(fileobj=opened) if opened.peek().startswith(b"\x1f\x8b") else opened).read(4096)
-        for kind, pattern in _FIRST_BYTES.items():
-            if re.match(pattern, start.removeprefix(codecs.BOM_UTF8)):
-                return kind
-    return _FORMATS.get(suffix, "text")
-
-
 def _pieces(file: Path, characters: int) -> Iterator[Row]:
     """Cut a text file into pieces that can be shuffled and held out, at line breaks or spaces where possible."""
     text = ""
-    for place, line in _lines(file):
+    for place, line in read_lines(file, split_long=True):
         text, start = text + line, 0
         while len(text) - start > characters:
             middle, limit = start + characters // 2, start + characters
@@ -280,24 +241,9 @@ def _pieces(file: Path, characters: int) -> Iterator[Row]:
         yield Row(str(file), text=text)
 
 
-def _lines(file: Path) -> Iterator[tuple[str, str]]:
-    """Yield the location ("FILE, line N") and the text of each line."""
-    # Latin-1 passes every byte through, so that invalid UTF-8 is reported with its line.
-    batches = _stream_file("text", file, encoding="latin-1", keep_linebreaks=True).iter(1_000)
-    for number, line in enumerate((line for batch in batches for line in batch["text"]), 1):
-        place = f"{file}, line {number}"
-        try:
-            yield place, line.encode("latin-1").decode("utf-8-sig")
-        except UnicodeDecodeError as error:
-            raise SettingError(f"{place}: invalid UTF-8; convert the file, or remove it") from error
-
-
-def _stream_file(kind: str, file: Path, **options: Any) -> Any:
-    return _stream(kind, data_files=glob.escape(str(file.absolute())), split="train", **options)
-
-
 def _stream(source: str, **options: Any) -> Any:
+    """Open a dataset repository. It can name any file or URL, so only this machine's user may choose it."""
     import datasets  # noqa: PLC0415
 
-    datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = False  # it would send a request for every local file
+    datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = False  # it would send a request even for a local copy
     return datasets.load_dataset(source, streaming=True, **options)

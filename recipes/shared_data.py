@@ -20,7 +20,7 @@ from ..common.run.folder import display_path
 from ..common.tensors.memory_pool import release_unused
 from ..common.units import size
 from ..learner.net.data_download import download_data
-from .data_archive import can_share, pack, unpack
+from .data_archive import can_share, check_content, pack, unpack
 
 log = get_logger("learner")
 
@@ -34,7 +34,8 @@ def data_of_run(config: LearnerConfig, heartbeat: SyncerHeartbeat) -> Path | Non
         PeerLost: The download made no progress within the join timeout.
     """
     run, offer = heartbeat.run, heartbeat.data_offer
-    if offer is None or not can_share(TaskSettings.from_map(heartbeat.task) if heartbeat.task else None):
+    task = TaskSettings.from_map(heartbeat.task) if heartbeat.task else None
+    if offer is None or not can_share(task):
         if heartbeat.needs_data:
             raise SettingError(
                 f"run {run} does not share its data; pass your own copy as --data, or if its hub is a `diloco up`, "
@@ -43,14 +44,15 @@ def data_of_run(config: LearnerConfig, heartbeat: SyncerHeartbeat) -> Path | Non
         return None
     target = (config.directory or Path()).absolute() / f"shared-data-{offer.digest[:12]}"
     for cached in sorted(target.parent.glob(f"{target.name}*")):
-        with suppress(OSError, SettingError):  # a damaged copy is left alone, since the user may have edited it
+        with suppress(OSError, SettingError, Malformed):  # a damaged copy is kept, since the user may have edited it
             if _digest(cached) == offer.digest:
+                check_content(cached, task)  # it may have been downloaded for a different task
                 log.info("data_cached", message=f"the run's data is already in {display_path(cached)}")
                 return cached
     amount = size(offer.size)
     log.info("fetching_data", message=f"downloading the run's data ({amount})")
     try:
-        return create_folder(target, partial(_download_into, config, run, offer))
+        return create_folder(target, partial(_download_into, config, run, offer, task))
     except Malformed as error:
         raise SettingError(
             f"the data that run {run} shares was discarded, because {error.detail}; if you trust the hub, restart it, "
@@ -65,7 +67,7 @@ def data_of_run(config: LearnerConfig, heartbeat: SyncerHeartbeat) -> Path | Non
         release_unused()
 
 
-def _download_into(config: LearnerConfig, run: str, offer: DataOffer, folder: Path) -> None:
+def _download_into(config: LearnerConfig, run: str, offer: DataOffer, task: TaskSettings, folder: Path) -> None:
     folder.chmod(0o700)  # the data may be private, and the machine shared
     if shutil.disk_usage(folder).free < offer.size:  # before a download that may take minutes
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -74,6 +76,7 @@ def _download_into(config: LearnerConfig, run: str, offer: DataOffer, folder: Pa
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         with (folder / name).open("xb") as file:  # two names may be the same file if the file system ignores case
             file.write(content)
+    check_content(folder, task)
 
 
 def _digest(folder: Path) -> str:

@@ -86,6 +86,13 @@ def test_a_hostile_name_writes_no_file(tmp_path: Path, archive: Path) -> None:
     assert list((tmp_path / "far").iterdir()) == []
 
 
+def test_a_dataset_card_is_discarded(tmp_path: Path, archive: Path) -> None:
+    archive.write_bytes(b'[["README.md", 3]]\n---')
+    with serving(tmp_path, archive) as config, raises_with(SettingError, "dataset card"):
+        fetch(config)
+    assert list((tmp_path / "far").iterdir()) == []
+
+
 def test_different_data_is_announced_to_the_syncer_and_to_both_sites(tmp_path: Path) -> None:
     with logged(tmp_path) as events, serving(tmp_path, None) as config, ExitStack() as stack:
         for name, size in (("home", 300), ("cloud", 100)):

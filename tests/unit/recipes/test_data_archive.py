@@ -16,7 +16,6 @@ from decoupled_diloco.recipes.data_archive import MAX_CONTENT_BYTES, pack, unpac
 from facts import raises_with
 
 NAMES = ["../up", "/etc/passwd", "a/../../b", "", "a//b", ".bashrc", "a\\b", "a\0", "\x1b[2J", "\ud800", "x" * 256]
-INTERPRETED = ["a::b", "$HOME", "README.md", "readme.MD"]
 INDEXES = [[], 7, [["a", 4]], [["a", 3.0]], [[1, 3]], [["a", 4], ["b", -1]], [["a", 1], ["a/b", 2]], [[[], 3]]]
 
 
@@ -34,7 +33,7 @@ def test_a_folder_is_sent_without_its_hidden_files() -> None:
     assert {name: bytes(each) for name, each in unpack(memoryview(b"".join(pack(Path("data"))))).items()} == files
 
 
-@pytest.mark.parametrize("index", [*([[name, 3]] for name in NAMES + INTERPRETED), *INDEXES])
+@pytest.mark.parametrize("index", [*([[name, 3]] for name in NAMES), *INDEXES])
 def test_a_hostile_archive_is_refused(index: object) -> None:
     with pytest.raises(Malformed):
         unpack(memoryview(json.dumps(index).encode() + b"\n---"))
@@ -49,6 +48,20 @@ def test_what_cannot_be_shared_is_refused_before_a_run_exists(given: dict[str, A
     with raises_with(SettingError, "--share-data", fact):
         prepare({"share_data": True, **given})
     assert not Path("runs").exists()
+
+
+@pytest.mark.parametrize("target", ["../book", ".env", "outside/book"])
+def test_a_link_is_followed_only_to_a_file_that_is_shared_anyway(target: str) -> None:
+    Path("data").mkdir()
+    Path("data/.env").write_text("secret")
+    Path("data/a").write_text("public")
+    for link, to in {"alias": "data", "data/b": "a", "data/outside": ".."}.items():
+        Path(link).symlink_to(to)
+    assert b"".join(pack(Path("alias"))) == b'[["a", 6], ["b", 6]]\npublicpublic'
+    Path("data/link").symlink_to(target)
+    with raises_with(SettingError, "link", Path(target).name):
+        next(pack(Path("data")))
+    assert next(pack(Path("data/link"))), "the user has named this file"
 
 
 def test_the_size_is_limited() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from decoupled_diloco.common.errors import MissingLibrary, SettingError
 from decoupled_diloco.launcher.preflight import syncer_config
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.recipes.options import LocalOptions, is_hub_dataset
-from decoupled_diloco.recipes.pretrained import check_references, model_folder, new_task_settings
+from decoupled_diloco.recipes.pretrained import check_references, model_folder, new_task_settings, require
 from facts import raises_with
 
 
@@ -85,12 +86,42 @@ def test_contradictory_options_are_refused(given: dict[str, Any], facts: list[st
 
 
 @pytest.mark.parametrize("file", ["tokenizer_config.json", "special_tokens_map.json"])
-@pytest.mark.parametrize("key", ["gguf_file", "fast_tokenizer_files", "vocab", "tokenizer_file"])
+@pytest.mark.parametrize("key", ["gguf_file", "fast_tokenizer_files", "vocab", "tokenizer_file", "source_spm"])
 def test_the_runs_tokenizer_cannot_name_local_files(settings: TaskSettings, file: str, key: str) -> None:
     Path("m", file).write_text(f'{{"merges_file": "/stale/path", "{key}": "m/config.json"}}')
     check_references("m", Path("m"), trusted=True)
     with raises_with(SettingError, file, key):
         check_references("m", Path("m"), trusted=False)
+
+
+@pytest.mark.parametrize(
+    ("file", "key", "value"),
+    [
+        ("config.json", "tokenizer_class", "AutoModel"),
+        ("config.json", "sub_configs", {}),
+        ("tokenizer_config.json", "tokenizer_class", "LlamaForCausalLM"),
+        ("tokenizer_config.json", "vocab_file", "http://127.0.0.1/a.model"),
+        ("tokenizer_config.json", "sp_model_kwargs", {"model_file": "m/config.json"}),
+    ],
+)
+def test_the_runs_model_cannot_load_anything_else(settings: TaskSettings, file: str, key: str, value: Any) -> None:
+    usual = {"tokenizer_class": "GPT2TokenizerFast", "sep_token": ".", "vocab_file": "/stale/path"}
+    Path("m", file).write_text(json.dumps(usual))
+    check_references("m", Path("m"), trusted=False)
+    Path("m", file).write_text(json.dumps(usual | {key: value}))
+    with raises_with(SettingError, file, key):
+        check_references("m", Path("m"), trusted=False)
+
+
+def test_a_jinja_with_known_sandbox_escapes_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    metadata = tmp_path / "jinja2-3.dist-info" / "METADATA"
+    metadata.parent.mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    metadata.write_text("Name: jinja2\nVersion: 3.1.10\n")
+    require("jinja2")
+    metadata.write_text("Name: jinja2\nVersion: 3.1.5\n")
+    with raises_with(MissingLibrary, "3.1.5", "jinja2>=3.1.6"):
+        require("jinja2")
 
 
 def test_a_missing_extra_is_named(settings: TaskSettings, monkeypatch: pytest.MonkeyPatch) -> None:
