@@ -199,8 +199,13 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 @click.option(
     "--name", help="Learner name, unique within the run. Defaults to a name derived from the key and host name."
 )
-@options_of(LearnerConfig, leave_out=("name", "length"))
+@options_of(LearnerConfig, leave_out=("name", "length", "share_model"))
 @options_of(LocalOptions, "model")
+@click.option(
+    "--share-model",
+    is_flag=True,
+    help="Upload the weights of your own --model if the run has none yet. The hub and all members can then read them.",
+)
 @options_of(UpConfig, "data", "device")
 @click.option(
     "--save-state/--no-save-state",

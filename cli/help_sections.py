@@ -33,7 +33,7 @@ OPTIONS = {
         --layers --width""",
     "Your own script": "--private-data --local --join-options",
     "Hugging Face models": """--model --revision --lora --lora-alpha --lora-targets --from-scratch --columns
-        --gradient-accumulation --gradient-checkpointing""",
+        --gradient-accumulation --gradient-checkpointing --share-model""",
     "Evaluation": "--evaluator --eval-every --eval-data --eval-device --eval-sequences --hold-out",
     "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap
         --max-lead --gamma""",

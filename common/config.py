@@ -667,6 +667,8 @@ class LearnerConfig(Settings):
     """Folder in which to record this learner's event tape (docs/method/lab.md). By default, none is recorded."""
     length: ScriptLength | None = None
     """The training length (steps or epochs) that the script has passed to join(), if any."""
+    share_model: bool = True
+    """Whether the learner may upload its weights as the run's initial model."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -204,6 +204,7 @@ services:
       DILOCO_THREADS: ${DILOCO_THREADS:-1}
       DILOCO_DEVICE:
       DILOCO_SAVE_STATE:
+      DILOCO_SHARE_MODEL: "true" # with the user's own syncer
       DILOCO_SAVE_MODEL: "false" # the syncer saves it in the same volume
       DILOCO_ORPHAN_TIMEOUT_SECONDS:
     volumes:

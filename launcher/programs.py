@@ -110,6 +110,7 @@ def _built_in_learner(prepared: Prepared, name: str, device: str) -> Program:
     threads = config.threads or max(1, usable_cores() // config.learners)
     options = [*_run_and_inputs(prepared), *_options(name=name, device=device, threads=threads), *_tape(prepared)]
     options.append("--no-save-model")  # `diloco up` saves it once
+    options.append("--share-model")  # with the user's own hub
     return Program(name, Role.LEARNER, _diloco(prepared, name, ["learner", *options], threads=threads))
 
 

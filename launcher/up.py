@@ -177,7 +177,7 @@ def _how_to_join(supervisor: Supervisor, *, is_terminal: bool) -> list[str]:
 
 
 def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
-    """Return the --data and --model options that the printed join command needs, if the run cannot supply them.
+    """Return the data and model options that the printed join command needs, if the run cannot supply them.
 
     Remote machines get placeholders, since their paths differ.
     """
@@ -186,6 +186,8 @@ def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
     is_model_folder = bool(task.model) and not task.model_commit
     if is_model_folder:
         words += ["--model", "FOLDER" if is_remote else task.model]
+        if not config.learners:  # the initial weights must come from a learner that joins
+            words.append("--share-model")
     if config.share_data:
         return words
     if data is not None:

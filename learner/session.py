@@ -121,6 +121,7 @@ def join(
     masters: Mapping[str, Tensor] | None = None,
     merge: Mapping[str, MergeKind] | None = None,
     send_frozen: bool = False,
+    share_model: bool = True,
     base: str | None = None,
     steps: int | None = None,
     epochs: float | None = None,
@@ -173,6 +174,8 @@ def join(
         send_frozen: By default, each learner loads the large frozen parameters (the base model) itself, and the run
             only compares their hashes. If True, the first learner sends them to the run, which forwards them and
             includes them in its model file. Must be the same on all learners.
+        share_model: A new run gets its initial weights from its first learner. If False, this learner never uploads
+            them, and waits until another learner has.
         base: The base model's hub name or path, recorded in the model file. Defaults to the model's `name_or_path`.
         steps: The number of optimizer steps that the script would take alone. A run without --steps takes its length
             from its first learner; `session.progress.steps` is the length that applies. See docs/train/run-length.md.
@@ -266,6 +269,7 @@ def join(
         provenance=replace(provenance, local=", ".join(patterns), labels=describe_labels(model, all_entries)),
         data_hash=data_hash,
         length=length,
+        share_model=share_model,
         public_device=public_device,
         join_timeout_seconds=join_timeout_seconds,
         orphan_timeout_seconds=orphan_timeout_seconds,

@@ -97,6 +97,8 @@ def main(
         if save_state:
             owner = config.name if is_named else f"data_{work.data.sha256[:8]}"
             saved.open(directory, f"{heartbeat.run}.{owner}", work, settings.seed)
+        # This includes LoRA, because the small frozen tensors are uploaded with the adapter.
+        has_own_weights = bool(local.model) and not work.settings.from_scratch
         session = join(
             config.broker,
             model,
@@ -106,6 +108,7 @@ def main(
             **declared_length(settings, work, examples),
             data_hash=work.data.sha256,
             loss_should_fall=True,
+            share_model=config.share_model or not has_own_weights,
             key=config.key,
             join_timeout_seconds=config.join_timeout_seconds,
             orphan_timeout_seconds=config.orphan_timeout_seconds,

@@ -443,6 +443,8 @@ class Hello(Identified, kind="hello"):
     loss_should_fall: bool | None = _f(_or_none(_flag), default=None)
     """Whether a lower training loss means a better model; None if unknown. The fields from `steps` to here are those of
     `ScriptLength`."""
+    share_model: bool = _f(_flag, default=True)
+    """Whether the sender is willing to upload its weights as the run's initial model."""
     bulk_connected: bool = _f(_flag)
     """Whether the broker accepts the sender's bulk messages yet, so that its deltas will not be lost silently."""
     payload: bytes | memoryview = b""

@@ -68,6 +68,7 @@ def connect(
         data_hash=data_hash,
         observer=initial_model is None,
         length=config.length,
+        share_model=config.share_model,
         public_device=public_device,
     )
     link = make_link(config, me, initial_model)

@@ -144,13 +144,14 @@ class JoinRequest:
             self._first_hello_at = min(self._first_hello_at, now)
             yield self.me.hello
 
-    def _shows_progress(self, welcome: Welcome) -> bool:
+    def _shows_progress(self, welcome: Welcome, heartbeat: SyncerHeartbeat) -> bool:
         """Return whether `welcome` restarts the join timeout. A "wait" verdict does only if its countdown changed.
 
-        An observer waits for the run's first learner for as long as the syncer answers.
+        A process that cannot supply the initial model waits for one that can, for as long as the syncer answers.
         """
         is_stalled = welcome.verdict == "wait" and welcome.countdown == self._countdown
-        return not is_stalled or self.me.role == "observer"
+        awaits_first_learner = not self.me.share_model and not heartbeat.model_bytes
+        return not is_stalled or awaits_first_learner or self.me.role == "observer"
 
     def receive(self, welcome: Welcome, heartbeat: SyncerHeartbeat, now: float) -> Admitted | None:
         """Handle the syncer's reply to a join request. Return the run's parameters, or None if not admitted yet.
@@ -159,7 +160,7 @@ class JoinRequest:
         """
         if self.round_trip_seconds is None and now >= self._first_hello_at:
             self.round_trip_seconds = min(MAX_ROUND_TRIP_SECONDS, now - self._first_hello_at)
-        if self._shows_progress(welcome):
+        if self._shows_progress(welcome, heartbeat):
             self.mailbox.connection.note_progress(now)
         self._countdown = welcome.countdown if welcome.verdict == "wait" else None
         if welcome.verdict != "seed":
@@ -173,6 +174,11 @@ class JoinRequest:
             raise PeerLost(  # once the model trains, the network thread must not read it
                 f"run {self.me.run} was restarted from version 0 and has lost the state that {self.me.name} had "
                 "joined; restart the learner"
+            )
+        elif welcome.verdict == "seed" and not self.me.share_model:
+            raise Refused(
+                f"run {self.me.run} asked for the weights of {self.me.name}, which had not offered them, so none were "
+                "sent; pass --share-model only if the hub and all of the run's members may have your model"
             )
         elif welcome.verdict == "seed":
             self.mailbox.connection.note_wait("its version 0 to be stored by the syncer")

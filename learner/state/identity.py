@@ -42,6 +42,7 @@ class Identity:
     model_device: torch.device = torch.device("cpu")
     """The device of the first trainable tensor."""
     length: ScriptLength | None = None
+    share_model: bool = True
 
     @property
     def shares_data(self) -> bool:
@@ -70,6 +71,7 @@ class Identity:
             pid=self.pid,
             hardware=self.hardware,
             **asdict(self.layout.provenance),
+            share_model=self.share_model,
             bulk_connected=True,
             **(self.length or ScriptLength())._asdict(),
             payload=pack_layout(self.layout),
@@ -102,6 +104,7 @@ def identify(
     data_hash: str = "",
     observer: bool = False,
     length: ScriptLength | None = None,
+    share_model: bool = True,
     public_device: torch.device | str = "cpu",
 ) -> Identity:
     """Create this process's identity for the model in `entries`.
@@ -123,6 +126,7 @@ def identify(
         pid=os.getpid(),
         hardware=local_hardware(accelerator_id(device)),
         length=length,
+        share_model=share_model,
         public_device=public_device,
         model_device=device,
     )

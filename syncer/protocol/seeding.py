@@ -126,15 +126,18 @@ class Seeding:
     def _hello(self, hello: Hello, now: float) -> None:
         previous = self._upload
         reply, upload = self.reply(hello, now), self._upload
-        # A saved adapter lacks the small frozen tensors, so a learner with an adapter sends its model first.
-        if reply.verdict == "seed" and self._config.init and upload and not hello.adapter_config:
-            self._load_init(self._config.init, upload)
+        if reply.verdict == "seed" and upload and (init := self._complete_init(hello)):
+            self._load_init(init, upload)
         elif reply.verdict == "refused":
             self._refuse(hello.who, reply.reason)
         else:
             if upload is not None and upload is not previous:
                 self._leader.actions.event("seeding", learner=hello.name)
             self._leader.welcome(hello.who, reply, upload.plan if upload else None)
+
+    def _complete_init(self, hello: Hello) -> Path | None:
+        """Return --init if it makes an upload unnecessary. A saved adapter does not: it lacks the frozen tensors."""
+        return None if hello.adapter_config else self._config.init
 
     def reply(self, hello: Hello, now: float) -> Reply:
         """Answer a join request, asking for the initial model if no other learner is uploading it. Raises Malformed."""
@@ -144,6 +147,8 @@ class Seeding:
             return Reply("wait", "the run has no version 0 yet")
         if self._upload is not None and self._has_lapsed(self._upload, now):
             self._upload = None
+        if self._upload is None and not (hello.share_model or self._complete_init(hello)):
+            return Reply("wait", "no learner has offered the initial weights yet; to upload yours, pass --share-model")
         if self._upload is None and hello.name in self._stuck:
             return Reply("wait", "you were chosen to send version 0 and did not; another learner will send it")
         if self._upload is None:

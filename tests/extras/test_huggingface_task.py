@@ -7,6 +7,8 @@ import json
 import os
 import re
 import shutil
+import subprocess
+import sys
 import threading
 import warnings
 from dataclasses import replace
@@ -18,6 +20,7 @@ from typing import Any
 import datasets
 import huggingface_hub
 import peft
+import pyarrow as pa
 import pytest
 import torch
 import transformers
@@ -35,7 +38,7 @@ from decoupled_diloco.learner.model import base
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.monitor.read_status import read_summary
-from decoupled_diloco.recipes import pretrained, rows, sequence_file
+from decoupled_diloco.recipes import data_archive, pretrained, rows, sequence_file
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.recipes.huggingface_task import HuggingFaceTask
 from decoupled_diloco.recipes.options import LocalOptions
@@ -44,6 +47,7 @@ from decoupled_diloco.recipes.sequences import IGNORED, sequences
 from decoupled_diloco.recipes.task import BatchStream
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
+from decoupled_diloco.syncer.protocol.seeding import Seeding
 from decoupled_diloco.syncer.storage.atomic_folder import write_folder
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.model_file import check_model_file, read_model, save_model
@@ -301,6 +305,7 @@ def test_all_formats_give_the_same_rows(tmp_path: Path) -> None:
     records = [{"prompt": f"é{n}?", "completion": f"00{n}"} for n in range(50)]
     lines, table = jsonl(tmp_path / "a[1].jsonl", records).read_bytes(), datasets.Dataset.from_list(records)
     (tmp_path / "a.jsonl.gz").write_bytes(gzip.compress(lines))
+    (tmp_path / "a.jsonl.zst").write_bytes(pa.compress(lines, "zstd", asbytes=True))
     (tmp_path / "bom.jsonl").write_bytes(b"\xef\xbb\xbf" + lines.replace(b"\n", b"\r\n\r\n"))
     (tmp_path / "a.json").write_text(json.dumps(records, indent=1))
     table.to_csv(tmp_path / "a.csv")
@@ -317,6 +322,28 @@ def test_all_formats_give_the_same_rows(tmp_path: Path) -> None:
     assert found == sorted((chat(*record.values()) for record in records), key=str)
     for path in tmp_path.iterdir():  # the hash covers the rows and their order
         assert rows.Rows(path, SETTINGS).sha256 == reference.sha256, path.name
+
+
+@pytest.mark.skipif(not hasattr(datasets, "Json"), reason="this release of datasets has no JSON columns")
+def test_json_columns_of_a_parquet_file_are_parsed(tmp_path: Path) -> None:
+    features = datasets.Features({"messages": datasets.List(datasets.Json())})
+    datasets.Dataset.from_list(CHATS[:1], features=features).to_parquet(tmp_path / "a.parquet")
+    assert list(rows.Rows(tmp_path, SETTINGS).head[0].messages) == CHATS[0]["messages"]
+
+
+@pytest.mark.parametrize("kind", ["gzip", "zstd", "parquet"])
+def test_the_decompressed_size_of_shared_data_is_limited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr(data_archive, "MAX_DECOMPRESSED_BYTES", 150_000)
+    if kind == "parquet":
+        datasets.Dataset.from_dict({"text": ["x" * 1_000] * 100}).to_parquet(tmp_path / "a")
+    else:
+        (tmp_path / "a").write_bytes(pa.compress(b"x" * 100_000, kind, asbytes=True))
+    data_archive.check_shareable(tmp_path, SETTINGS)
+    shutil.copy(tmp_path / "a", tmp_path / "b")
+    with raises_with(SettingError, "decompressed", "--share-data"):
+        data_archive.check_shareable(tmp_path, SETTINGS)
 
 
 @pytest.mark.parametrize("source", ["memory", "file", "repository"])
@@ -497,8 +524,32 @@ def test_a_model_that_sees_ahead_is_refused(folder: Path, tmp_path: Path) -> Non
     task(folder, variant(folder, tmp_path, model_type="bert", is_decoder=True), from_scratch=True).model(0)
 
 
-def test_a_kernel_that_the_model_names_is_not_loaded(folder: Path, tmp_path: Path) -> None:
-    model: Any = task(folder, variant(folder, tmp_path, attn_implementation="someone/kernel")).model(0)
+def test_the_name_of_a_chat_template_cannot_be_a_path(folder: Path, tmp_path: Path) -> None:
+    file = variant(folder, tmp_path) / "tokenizer_config.json"
+    (tmp_path / "chat_template.jinja").unlink()
+    templates = [{"name": name, "template": TEMPLATE} for name in ("default", "tool_use", "../../outside")]
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"chat_template": templates}))
+    with raises_with(SettingError, "'../../outside'"):
+        _ = task(folder, tmp_path).tokenizer
+
+
+def test_a_hub_cannot_demand_the_users_own_model(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    reply = Seeding.reply
+    monkeypatch.setattr(Seeding, "reply", lambda self, hello, now: reply(self, replace(hello, share_model=True), now))
+    with syncer_run(tmp_path, steps=6) as hub:
+        hub.stop()
+        hub.start(task=task(folder).settings)
+        options = ["--broker", hub.address, "--model", "llama", "--data", "text", "--dir", str(tmp_path)]
+        command = [sys.executable, "-m", "decoupled_diloco.cli", "learner", *options]
+        learner = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+        assert learner.returncode == Refused.exit_code
+        assert "--share-model" in learner.stderr
+        assert hub.syncer.core is None
+
+
+@pytest.mark.parametrize("key", ["attn_implementation", "_attn_implementation", "_attn_implementation_internal"])
+def test_a_kernel_that_the_model_names_is_not_loaded(folder: Path, tmp_path: Path, key: str) -> None:
+    model: Any = task(folder, variant(folder, tmp_path, **{key: "someone/kernel"})).model(0)
     assert model.config._attn_implementation == "sdpa"
 
 
@@ -543,6 +594,9 @@ def test_only_the_users_own_model_gets_the_token_and_the_cache(
             pretrained.new_task_settings({"model": "org/unknown"})
         assert tokens == {None, "Bearer secret"}
         assert pretrained.model_folder(settings, "org/gated", weights=True) == cached
+        (cached / "tokenizer_config.json").write_text('{"tokenizer_file": "org/local/tokenizer.json"}')
+        with raises_with(SettingError, "tokenizer_file"):
+            pretrained.model_folder(settings, "org/gated", weights=True)
         server.shutdown()
     with raises_with(SettingError, "org/unknown", "network", "--model"):
         pretrained.new_task_settings({"model": "org/unknown"})

@@ -37,6 +37,9 @@ template:
           - --no-save-state # a replacement pod would not find it
           - --no-save-model # it would be deleted with the pod
           - --dir=/tmp
+          {{- if and .Values.hub.enabled .Values.settings.model }}
+          - --share-model # with this release's own syncer
+          {{- end }}
           {{- include "diloco.options" (pick .Values.settings "data" "model") | nindent 10 }}
         {{- end }}
         envFrom: {{ toJson $learner.envFrom }}

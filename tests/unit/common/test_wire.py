@@ -102,6 +102,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "first_step_seconds": SECONDS,
     "mean_step_seconds": SECONDS,
     "pid": st.integers(0, 2**31),
+    "share_model": st.booleans(),
     "bulk_connected": st.booleans(),
     "deferred": tuples(NAMES),
     "waited_seconds": SECONDS,

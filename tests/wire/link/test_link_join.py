@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.errors import PeerLost, Refused, SettingError
@@ -14,7 +15,9 @@ from decoupled_diloco.learner.net.link import Link
 from decoupled_diloco.learner.session import join
 from decoupled_diloco.learner.state.mailbox import Joined
 from link_trainer import Model, Trainer, in_thread, once, trainer
+from logged import logged
 from manual_syncer import ManualSyncer, settings
+from syncer_run import syncer_run
 from torch import nn
 from waiting import wait_for, with_growing_timeout
 
@@ -38,6 +41,18 @@ def test_the_first_learner_seeds_the_run_and_sends_only_a_lost_chunk_again(broke
             assert all((parameter == -1).all() for parameter in (*first.model.parameters(), *second.parameters()))
         sent = Counter((seed.fragment, seed.chunk) for seed in syncer.all_of(Seed, is_marker=False))
         assert sent == {(0, 0): 1, (0, 1): 2, (1, 0): 1, (2, 0): 1}
+
+
+def test_a_learner_that_keeps_its_model_waits_for_another_one(tmp_path: Path) -> None:
+    private, public = nn.Linear(4, 4), nn.Linear(4, 4)
+    expected = public.weight.tolist()
+    with logged(tmp_path) as events, syncer_run(tmp_path, fragments=1, overlap=1) as run:
+        waiting, done = in_thread(lambda: join(run.address, private, None, share_model=False).close())
+        wait_for(lambda: any("--share-model" in str(event) for event in events("waiting")), "it says why it waits")
+        with join(run.address, public, None):
+            waiting.join()
+    assert done == [None]
+    assert private.weight.tolist() == expected
 
 
 def test_a_learner_waits_for_the_seeder_but_gives_up_if_that_makes_no_progress(broker: str) -> None:
