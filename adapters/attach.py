@@ -19,7 +19,14 @@ _ADAPTERS = {"transformers": "huggingface", "lightning": "lightning", "pytorch_l
 
 
 @outcome.records_errors
-def attach(trainer: Any, address: str | Sequence[str] | None = None, *, stop_run: bool = True, **options: Any) -> Any:
+def attach(
+    trainer: Any,
+    address: str | Sequence[str] | None = None,
+    *,
+    stop_run: bool = True,
+    share_rows: bool = True,
+    **options: Any,
+) -> Any:
     """Make a Hugging Face or Lightning Trainer join the run when it trains.
 
     Call this function before train() or fit(), which then return with the run's final weights in the model. The script
@@ -35,6 +42,8 @@ def attach(trainer: Any, address: str | Sequence[str] | None = None, *, stop_run
         address: The broker's address, a list of addresses, or an invitation, as in join().
         stop_run: What to do when another callback stops the Trainer. If True, end the run for all learners, provided
             that this learner has the permission. If False, only leave the run, which suits a job's time limit.
+        share_rows: Whether learners that share epochs divide the sampler's batches among themselves. Each then starts
+            at a different point of an epoch, so pass False for a curriculum, or a sampler that adapts to the loss.
         **options: Keyword arguments for join(), such as `key`, `local`, or `shared_data=False` if each learner has its
             own data.
 
@@ -60,8 +69,8 @@ def attach(trainer: Any, address: str | Sequence[str] | None = None, *, stop_run
         log.info("training_alone", message="no broker is named, so this Trainer trains without a run")
         return None
     if callback is None:
-        callback = adapter.DilocoCallback(address, stop_run=stop_run, **options)
-    elif address is not None or options or not stop_run:
+        callback = adapter.DilocoCallback(address, stop_run=stop_run, share_rows=share_rows, **options)
+    elif address is not None or options or not (stop_run and share_rows):
         raise SettingError("this Trainer already has a DilocoCallback; remove it, and pass all options to attach()")
     adapter.install(trainer, callback)
     return callback

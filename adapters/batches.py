@@ -28,16 +28,19 @@ def reseed_process(seed: int) -> None:
     np.random.seed((np.random.randint(2**31) + seed) % SEEDS)  # noqa: NPY002 - the generator that scripts use
 
 
-def reseed_loader(loader: Any, seed: int) -> bool:
-    """Add `seed` to the seeds of a data loader's samplers and future workers. Return whether its order changes."""
-    shared = [getattr(sampler, "generator", None) for sampler in _samplers(loader)]
-    if isinstance(of_workers := getattr(loader, "generator", None), torch.Generator) and of_workers not in shared:
+def reseed_workers(loader: Any, seed: int) -> None:
+    """Add `seed` to the seed of a data loader's future workers, so that learners augment their rows differently."""
+    if isinstance(of_workers := getattr(loader, "generator", None), torch.Generator):
         of_workers.manual_seed((of_workers.initial_seed() + seed) % SEEDS)
+
+
+def reseed_order(loader: Any, seed: int) -> bool:
+    """Add `seed` to the seeds of a loader whose rows the run does not assign. Return whether its order changes."""
     if is_stream(loader):
         loader.dataset.set_epoch(seed)
         return True
     shuffles = False
-    for sampler in {id(each): each for each in _samplers(loader)}.values():
+    for sampler in {id(each): each for each in samplers_of(loader)}.values():
         for name in ("seed", "initial_seed"):  # of DistributedSampler, and of accelerate's SeedableRandomSampler
             if isinstance(own := getattr(sampler, name, None), int):
                 setattr(sampler, name, (own + seed) % SEEDS)
@@ -55,7 +58,7 @@ def plain_batch_sampler(loader: Any, world_size: int) -> BatchSampler | None:
 
     Return None for any other sampler, including a subclass, because the script may depend on its order.
     """
-    batches = next((each for each in _samplers(loader) if type(each) is BatchSampler), None)
+    batches = next((each for each in samplers_of(loader) if type(each) is BatchSampler), None)
     if batches is None:
         return None
     sampler: Any = batches.sampler
@@ -76,11 +79,12 @@ def is_stream(loader: Any) -> bool:
     return type(dataset).__module__.startswith("datasets.") and hasattr(dataset, "set_epoch")
 
 
-def _samplers(owner: Any) -> Iterator[Any]:
+def samplers_of(owner: Any) -> Iterator[Any]:
+    """Yield the samplers that a loader or a sampler wraps, outermost first."""
     for name in ("sampler", "batch_sampler"):
         if (sampler := getattr(owner, name, None)) is not None:
             yield sampler
-            yield from _samplers(sampler)
+            yield from samplers_of(sampler)
 
 
 def main_input(batch: Any) -> Tensor | None:

@@ -26,7 +26,8 @@ from ..common.process import outcome
 from ..learner.arguments import launcher_options
 from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
-from .batches import count_rows, count_tokens, is_stream, reseed_loader, reseed_process
+from .batches import count_rows, count_tokens, is_stream, reseed_order, reseed_process, reseed_workers
+from .run_epochs import RunEpochs
 from .training import Training, copy_number, require_names, unsupported, with_outside_parameters, wrap
 
 if find_spec("transformers") is None:
@@ -60,15 +61,23 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     _training: Training
     _trainer: Any
 
-    def __init__(self, address: str | Sequence[str] | None = None, *, stop_run: bool = True, **options: Any) -> None:
-        self._options = options | {"address": address, "stop_run": stop_run}
+    def __init__(
+        self,
+        address: str | Sequence[str] | None = None,
+        *,
+        stop_run: bool = True,
+        share_rows: bool = True,
+        **options: Any,
+    ) -> None:
+        self._options = options | {"address": address, "stop_run": stop_run, "share_rows": share_rows}
         self._batches: list[Any] = []
         """Micro-batches of the current step."""
         self._loss_sum: Tensor | None = None
         self._loss_steps = 0
         """The number of optimizer steps in `_loss_sum`, the loss that has not been reported yet."""
         self._epoch_began_at = self._resumed_step = 0
-        self._shares_rows = False
+        self._epochs: RunEpochs | None = None
+        """Set if the run assigns the rows. Epochs and intervals then follow the run instead of this learner."""
         self.is_training = False
 
     @outcome.records_errors
@@ -142,12 +151,19 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._loss_sum, self._loss_steps = None, 0
         training.follow(trainer.lr_scheduler)
         training.report_copies(handler.callbacks)
-        state.compute_steps(args, self.session.progress.steps)  # intervals that are given as fractions
 
         seed = self.session.data_seed
         training.compare_rows(train_dataloader)
-        reseed_loader(train_dataloader, seed)
-        self._shares_rows = training.share_rows(train_dataloader)
+        reseed_workers(train_dataloader, seed)
+        if steps_per_epoch and training.share_rows(train_dataloader):
+            self._epochs = RunEpochs(self.session, state.max_steps, steps_per_epoch)
+            if self._resumed_step:  # or the Trainer would skip rows that nobody has trained on
+                training.cleanup.callback(setattr, args, "ignore_data_skip", args.ignore_data_skip)
+                args.ignore_data_skip = True
+        else:
+            self._epochs = None
+            reseed_order(train_dataloader, seed)
+            state.compute_steps(args, self.session.progress.steps)  # intervals that are given as fractions
         if is_stream(train_dataloader):
             training.wrap(train_dataloader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
         # Claim the directory even if checkpoints are disabled, because save_model() writes there.
@@ -163,7 +179,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         training.wrap(trainer, "log", self._log)
         for callback in handler.callbacks:
             if isinstance(callback, DefaultFlowCallback):
-                training.wrap(callback, "on_step_end", _without_step_limit)
+                training.wrap(callback, "on_step_end", self._request_due_work)
             elif hasattr(callback, "training_bar") or hasattr(callback, "training_tracker"):
                 self._show_run_progress(callback)
 
@@ -181,12 +197,18 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if self._loss_steps >= min(state.logging_steps or LOSS_STEPS, LOSS_STEPS):
             loss = None if self._loss_sum is None else self._loss_sum / self._loss_steps
             self._loss_sum, self._loss_steps = None, 0
+        self._training.count_batches(len(self._batches))
         self._training.step(sum(map(count_tokens, self._batches)), loss, self._batches)
         control.should_training_stop |= not self._training.active
+        if (epochs := self._epochs) is not None and not self.session.preempted:
+            state.epoch = epochs.step / epochs.steps_per_epoch
+            control.should_epoch_stop |= self._training.may_end_epoch and epochs.is_epoch_over
         if self.session.finished:
             _request_last_checkpoint(args, state, control)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        if self._epochs is not None and self._training.active:
+            self._epochs.end_epoch()
         if control.should_training_stop and state.global_step == self._epoch_began_at:  # the data has run out
             self._training.finish(stopped_early=False)
             _request_last_checkpoint(args, state, control)
@@ -200,6 +222,18 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
                 values["eval_objective"] = values.pop("eval_loss")
             if values:
                 self._training.log(values)
+
+    def _request_due_work(
+        self, on_step_end: Callable[..., Any], args: Any, state: Any, control: Any, **more: Any
+    ) -> Any:
+        """Let the default flow request the logs, evaluations and checkpoints that are due, but never the end.
+
+        It tests for multiples of each interval, and the run advances by several of the script's steps at a time. So it
+        is shown each of them. `state.global_step` stays local, because the mean loss and checkpoint names depend on it.
+        """
+        for step in [state.global_step] if self._epochs is None else self._epochs.pass_steps(ahead=1):
+            on_step_end(args, replace(state, global_step=step, max_steps=sys.maxsize), control, **more)
+        return control
 
     def _check_wrappers(self) -> None:
         """Raise SettingError or warn if the Trainer's loop bypasses the wrapped methods."""
@@ -281,7 +315,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         if not has_length(arguments["train_dataloader"]):  # or a stream would start over after max_steps
             arguments["num_update_steps_per_epoch"] = sys.maxsize
-        if self._shares_rows:  # or a resumed Trainer would skip rows that nobody has trained on
+        if self._epochs is not None:  # a resumed Trainer skips no batches
             arguments["steps_trained_in_current_epoch"] = 0
         try:
             while self._training.active:
@@ -400,10 +434,6 @@ def _loss_should_fall(trainer: Any) -> bool | None:
 
 def _is_library_class(cls: type) -> bool:
     return cls.__module__.partition(".")[0] in ("transformers", "trl", "peft")
-
-
-def _without_step_limit(on_step_end: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-    return on_step_end(args, replace(state, max_steps=sys.maxsize), control, **kwargs)
 
 
 def _request_last_checkpoint(args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:

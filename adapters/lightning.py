@@ -20,7 +20,8 @@ from ..common.process import outcome
 from ..learner.arguments import launcher_options
 from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session
-from .batches import count_rows, count_tokens, reseed_loader
+from .batches import count_rows, count_tokens, reseed_order, reseed_workers
+from .run_epochs import RunEpochs
 from .training import Training, copy_number, require_names, unsupported, with_outside_parameters
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ _TRAINER_NAMES = (
     "fit_loop._combined_loader.flattened",
     "fit_loop._data_fetcher",
     "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop._should_check_val_fx",
+    "fit_loop.epoch_loop.batch_progress.is_last_batch",
     "_logger_connector.metrics",
     "_logger_connector.should_update_logs",
 )
@@ -64,18 +67,27 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     _limits: _Limits
     """The Trainer's step and epoch limits. They are set only during fit(), because Lightning pickles callbacks."""
 
-    def __init__(self, address: str | Sequence[str] | None = None, *, stop_run: bool = True, **options: Any) -> None:
+    def __init__(
+        self,
+        address: str | Sequence[str] | None = None,
+        *,
+        stop_run: bool = True,
+        share_rows: bool = True,
+        **options: Any,
+    ) -> None:
         self.session: Session | None = None
         """The current session, or None outside fit()."""
         self.finished = False
         """Whether the last fit() trained until the end of the run."""
-        self._options = options | {"address": address, "stop_run": stop_run}
+        self._options = options | {"address": address, "stop_run": stop_run, "share_rows": share_rows}
         self._global_weights = ExitStack()
         """Holds the session.global_weights() context during validation. Closing it restores the local weights."""
         self._resuming = ExitStack()
         """Undoes the patches that let fit() resume from a checkpoint beyond its limits, once training begins."""
         self._is_validating = self._epoch_is_empty = False
         self._pending, self._steps = PendingTokens([]), 0
+        self._epochs: RunEpochs | None = None
+        """Set if the run assigns the rows. Epochs and validation then follow the run instead of this learner."""
         self._loaders: Any = None
         """Lightning's CombinedLoader as of the last reseeding, kept to notice when the Trainer reloads its data."""
 
@@ -125,6 +137,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - it has already begun to read in the old order
         self._claim_directories(trainer)
         training.wrap(trainer.fit_loop, "on_run_end", partial(self._end, trainer))
+        training.wrap(trainer.fit_loop.epoch_loop, "_should_check_val_fx", partial(self._should_validate, trainer))
         if trainer.progress_bar_callback is not None:
             training.wrap(trainer.progress_bar_callback, "on_train_batch_end", self._show_run_progress)
         self._continue_or_stop(trainer)
@@ -143,15 +156,20 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None or not pl_module.automatic_optimization:  # training_step() returns None to skip a batch
             self._pending.count += count_tokens(batch)
+        self._training.count_batches(1)
         if trainer.global_step != self._steps:
             self._steps = trainer.global_step
             self._training.step(self._pending.take(), loss, batch)
             self._log_run_metrics(trainer)
+            if self._epochs is not None and self._training.may_end_epoch and self._epochs.is_epoch_over:
+                trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
         elif not pl_module.automatic_optimization:
             self._pending.watch_gradients()
         self._continue_or_stop(trainer)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._epochs is not None and self._training.active:
+            self._epochs.end_epoch()
         is_out_of_data = self._epoch_is_empty or self._limits.is_last_pass
         is_stopping = trainer.should_stop or trainer.received_sigterm
         if is_out_of_data and not is_stopping:
@@ -249,15 +267,43 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             on_run_end()
 
     def _reseed(self, trainer: Trainer) -> bool:
-        """Reseed the data loaders if they are new. Returns whether their order has changed."""
+        """Share or reseed the data loaders if they are new. Returns whether their order has changed."""
         known, self._loaders = self._loaders, trainer.fit_loop._combined_loader  # noqa: SLF001
         seed = self._training.session.data_seed
         if known is self._loaders:
             return False
-        changes = [reseed_loader(each, seed) for each in self._loaders.flattened]
-        if len(self._loaders.flattened) == 1 and _reads_whole_loader(trainer, self._loaders.flattened[0]):
-            self._training.share_rows(self._loaders.flattened[0])
+        loaders, training = self._loaders.flattened, self._training
+        for loader in loaders:
+            reseed_workers(loader, seed)
+        if len(loaders) == 1 and _reads_whole_loader(trainer, loaders[0]) and training.share_rows(loaders[0]):
+            epoch_steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+            self._epochs = self._epochs or RunEpochs(training.session, training.script_steps, epoch_steps)
+            return True
+        self._epochs = None
+        changes = [reseed_order(loader, seed) for loader in loaders]
         return any(changes)
+
+    def _should_validate(self, trainer: Trainer, should_validate: Callable[..., bool], *args: Any) -> bool:
+        """Apply `val_check_interval` to the run's batches instead of this learner's, and Lightning's other rules."""
+        epochs, interval, epoch_batches = self._epochs, trainer.val_check_batch, trainer.num_training_batches
+        if epochs is None or not interval or not self._training.active:
+            return should_validate(*args)
+
+        def validations_by(step: int) -> int:
+            epoch, steps = divmod(step, epochs.steps_per_epoch)
+            batches = steps * trainer.accumulate_grad_batches
+            if trainer.check_val_every_n_epoch is None:
+                return int((epoch * epoch_batches + batches) // interval)
+            return int(epoch * (epoch_batches // interval) + batches // interval)
+
+        passed = epochs.pass_steps()
+        has_passed_interval = validations_by(passed.stop - 1) > validations_by(passed.start - 1)
+        is_due = trainer.is_last_batch if interval == epoch_batches else has_passed_interval
+        trainer.val_check_batch = 1 if is_due else sys.maxsize  # Lightning tests whether it divides the batch's number
+        try:
+            return should_validate(*args)
+        finally:
+            trainer.val_check_batch = interval
 
     def _claim_directories(self, trainer: Trainer) -> None:
         savers = [each for each in _callbacks(trainer, "ModelCheckpoint") if "://" not in str(each.dirpath)]
@@ -289,7 +335,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._training.close(error)
             self._pending.take()
             self.finished = self.session.finished
-            self.session = self._loaders = None
+            self.session = self._loaders = self._epochs = None
             del self._training, self._limits
 
 
@@ -357,7 +403,8 @@ def _has_fresh_workers(loader: Any, trainer: Trainer) -> bool:
 
 def _reads_whole_loader(trainer: Trainer, loader: Any) -> bool:
     """Whether an epoch has all batches of the loader, which limit_train_batches may prevent."""
-    return count_rows([loader]) is not None and trainer.num_training_batches == len(loader)
+    has_length = count_rows([loader]) is not None and math.isfinite(trainer.num_training_batches)
+    return has_length and trainer.num_training_batches == len(loader)
 
 
 def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor, nn
-from torch.utils.data import DistributedSampler, IterableDataset
+from torch import Tensor, distributed, nn
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from ..common.config import COPY_VARIABLE
 from ..common.errors import RunStopped, SettingError
@@ -30,6 +30,7 @@ from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
 from .batches import count_rows, limit_prefetch, main_input, plain_batch_sampler, reseed_process
 from .learning_rate import follow_run
+from .shared_batches import MAX_INDICES, SharedBatches
 
 log = get_logger("learner")
 
@@ -89,13 +90,15 @@ class Training:
         model: The module to train.
         optimizer: Its optimizers.
         resumed_step: The step of the checkpoint that the trainer has loaded, or 0.
-        options: Keyword arguments for join(), including the script's length in `steps`, and the callback's `stop_run`.
+        options: Keyword arguments for join(), including the script's length in `steps`, and those of the callback.
     """
 
     @outcome.records_errors
     def __init__(self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any]) -> None:
         self._model, options = model, options | launcher_options()
         self._stops_run: bool = options.pop("stop_run")
+        self._may_share_rows: bool = options.pop("share_rows") and options.get("shared_data", True)
+        self._shared_batches: SharedBatches | None = None
         self._copy = copy_number()
         check_first_training(options["address"])
         self.session = session = join(model, optimizer, **options)
@@ -106,7 +109,7 @@ class Training:
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""
         self._sampler_cleanup = self.cleanup.enter_context(ExitStack())
-        self._script_steps: int = options["steps"] or session.progress.steps
+        self.script_steps: int = options["steps"] or session.progress.steps
         self._schedules: list[Callable[..., None]] = []
         self._has_scheduler = False
         self._dataset_size: int | None = options["dataset_size"]
@@ -140,7 +143,7 @@ class Training:
     def follow(self, scheduler: Any, period: float = 1) -> None:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
         self._has_scheduler = True
-        if (set_rates := follow_run(scheduler, self.session, self._script_steps, period)) is not None:
+        if (set_rates := follow_run(scheduler, self.session, self.script_steps, period)) is not None:
             self._schedules.append(set_rates)
         else:
             self.warn("schedule_is_local", _LOCAL_SCHEDULE.format(type(scheduler).__name__))
@@ -157,18 +160,65 @@ class Training:
     def share_rows(self, loader: Any) -> bool:
         """Until close(), make `loader` read the rows that the run assigns to this learner.
 
-        Returns False, and changes nothing, unless the learners share epochs and the loader simply shuffles its dataset.
+        Returns False, and changes nothing, unless the learners share epochs and the loader's order is repeatable.
         """
         self._sampler_cleanup.close()  # a loader that has been reloaded must not stay in memory
-        batches = plain_batch_sampler(loader, self.session.data_world_size) if self.session.shares_epochs else None
-        if batches is None or len(loader.dataset) != self._dataset_size:
+        self._shared_batches = None
+        has_declared_size = self._dataset_size is not None and count_rows([loader]) == self._dataset_size
+        if not (self._may_share_rows and self.session.shares_epochs and has_declared_size):
+            return False
+        is_shared = self._share_shuffled_rows(loader) or self._share_batches(loader)
+        if is_shared:
+            limit_prefetch(loader, self._sampler_cleanup)
+        return is_shared
+
+    def _share_shuffled_rows(self, loader: Any) -> bool:
+        """Replace a sampler that only shuffles. Unlike listed batches, this is exact for unequal batch sizes."""
+        batches = plain_batch_sampler(loader, self.session.data_world_size)
+        if batches is None:
             return False
         sampler = self.session.sampler(loader.dataset, split_ranks=isinstance(batches.sampler, DistributedSampler))
         if sampler.is_shared:
             self._sampler_cleanup.callback(setattr, batches, "sampler", batches.sampler)
             batches.sampler = sampler
-            limit_prefetch(loader, self._sampler_cleanup)
         return sampler.is_shared
+
+    def _share_batches(self, loader: Any) -> bool:
+        """Make the loader read the assigned part of its own sampler's batches."""
+        session, queue = self.session, self.session._link.mailbox.rows  # noqa: SLF001
+        base = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
+        is_read_by_one_rank = type(loader).__name__ == "DataLoaderDispatcher"
+        if queue.assignment is None or is_read_by_one_rank or not _can_list(base):
+            return False
+        job, name = queue.assignment.job, "sampler" if base.batch_sampler is None else "batch_sampler"
+        if job.rows not in (0, self._dataset_size):
+            return False
+        original = getattr(base, name)
+        shared = SharedBatches(original, queue, job.rows or round(job.total / job.epochs), session.settings.seed)
+        of_ranks = [(len(shared), shared.checksum())]
+        if (group := session._lockstep.group) is not None:  # noqa: SLF001
+            of_ranks *= group.size()
+            distributed.all_gather_object(of_ranks, of_ranks[0], group)
+        lengths, checksums = map(set, zip(*of_ranks, strict=True))
+        # Ranks that differ only by their random seeds would all get the same batches.
+        is_split_evenly = len(lengths) == 1 and len(checksums) == session.data_world_size
+        if None in checksums or not is_split_evenly:
+            return False
+        self._sampler_cleanup.callback(vars(base).update, {name: original})
+        vars(base)[name] = self._shared_batches = shared  # DataLoader forbids an ordinary assignment
+        queue.order = queue.order or of_ranks[0][1] or 0
+        session._sharing.uses_sampler = True  # noqa: SLF001
+        return True
+
+    def count_batches(self, count: int) -> None:
+        """Record that the trainer has trained on this many more of its loader's batches."""
+        if self._shared_batches is not None:
+            self._shared_batches.count_trained(count)
+
+    @property
+    def may_end_epoch(self) -> bool:
+        """Whether the trainer can drop the rest of its loader's batches now, which returns their rows to the queue."""
+        return self.active and (self._shared_batches is None or self._shared_batches.is_between_blocks)
 
     def step(self, tokens: int, loss: float | Tensor | None, batch: Any) -> None:
         self.set_rates(advance=False)  # the session checks this step's rates, which the scheduler has overwritten
@@ -269,11 +319,24 @@ class Training:
         return [sample_of(each.detach(), 16).cpu() for each in self._model.parameters() if each.requires_grad]
 
 
+def _can_list(loader: Any) -> bool:
+    """Whether a loader yields just its sampler's batches, in order, and an epoch of them fits in memory."""
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return False
+    if hasattr(loader, "state_dict") or not getattr(loader, "in_order", True):
+        return False
+    try:
+        indices = len(loader) * (getattr(loader.batch_sampler, "batch_size", None) or 1)
+    except TypeError:  # the sampler has no length
+        return False
+    return max(indices, count_rows([loader]) or 0) <= MAX_INDICES
+
+
 _FOR_TRAINERS = {
     "rows_not_shared": (
-        "the run cannot divide the rows of this Trainer's sampler among the learners, so an epoch repeats some rows "
-        "and misses others (a quarter or more with two learners); to visit every row, use the default random sampler, "
-        "without grouping by length, or give each learner its own part of the data and pass --private-data"
+        "the run does not divide the rows of this Trainer's loader among the learners, so an epoch repeats some rows "
+        "and misses others (a quarter or more with two learners); to visit every row, use one loader with the default "
+        "sampler, or give each learner its own part of the data and pass --private-data"
     ),
     "rows_miscounted": (
         "the Trainer draws a very different number of rows per step than its batch size implies, so the run's length "

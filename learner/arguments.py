@@ -53,7 +53,8 @@ def with_launcher_options(function: Callable[P, R_co]) -> Callable[P, R_co]:
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        options = {name: value for name, value in launcher_options().items() if name != "stop_run"}  # for attach()
+        for_attach = ("stop_run", "share_rows")
+        options = {name: value for name, value in launcher_options().items() if name not in for_attach}
         check_options(function, options)
         return untyped(*args, **kwargs | options)
 

@@ -538,6 +538,8 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """Fingerprints of the learner's first batches, which reveal learners that train on identical batches."""
     trained: tuple[Range, ...] = _f(_list(_range, REPORTED_RANGES), default=())
     """The most recent ranges of leased dataset rows that the learner has trained on."""
+    order: int = _f(_count, default=0)
+    """A checksum of the script's first epoch of batches, if the leased positions refer to those; otherwise 0."""
     awaits_rows: bool = _f(_flag, default=False)
     """Whether the learner is idle because it has used up its leased dataset rows, and waits for more."""
     scales_lr: bool = _f(_flag, default=False)

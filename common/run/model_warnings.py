@@ -32,6 +32,7 @@ MODEL_WARNINGS = LEARNER_WARNINGS | {
     "data_differs": "The learners have different data",
     "dataset_size_differs": "The datasets differ in size",
     "duplicate_batches": "Work is duplicated",
+    "order_differs": "The learners order the rows differently",
     "rows_differ": "The learners have different rows",
     "short_job": "The job is short",
     "zero_deltas": "Steps did not change the model",

@@ -161,6 +161,7 @@ class HeartbeatReporter:
             remaining=status.remaining,
             batches=status.batches,
             trained=status.trained,
+            order=self._mailbox.rows.order,
             awaits_rows=status.awaits_rows,
             scales_lr=status.scales_lr,
             peak_lr=min(status.peak_lr, MAX_LR),

@@ -72,6 +72,7 @@ class RowQueue:
         assignment: As of the last step boundary. None if the run does not share epochs.
         trained: The most recent ranges that this learner has trained on, for its heartbeats.
         is_miscounted: Whether the loader has drawn far more or fewer rows than `epochs_per_step` implies.
+        order: A checksum of the script's first epoch of batches, if positions refer to those instead of rows; else 0.
     """
 
     def __init__(self) -> None:
@@ -79,10 +80,13 @@ class RowQueue:
         self.assignment: Assignment | None = None
         self.trained: tuple[Range, ...] = ()
         self.is_miscounted = False
+        self.order = 0
         self._lock = threading.RLock()
         self._drawn: Drawn = deque()
         self._undrawn: list[Range] = []
         self._steps = 0
+        self._step_rows: int | None = None
+        """The exact number of drawn rows in the current step, if the sampler knows it."""
         self._largest_step = self._skipped = 0
         """`_largest_step` is the most rows that one step has trained on. It limits `_skipped`, the rows of this epoch
         that count as trained although the loader never read them, as with `drop_last`.
@@ -114,8 +118,8 @@ class RowQueue:
             self.is_miscounted |= has_trained and len(self._drawn) > MAX_LEFT_OVER * completed
             return deque()
 
-    def draw(self, drawn: Drawn) -> int | None:
-        """Append the next assigned row's position to an iterator's queue and return it; None if no row is left.
+    def peek(self, drawn: Drawn) -> int | None:
+        """Switch to the iterator whose queue is `drawn`, and return its next position; None if no row is left.
 
         The steps are assumed to train on the iterator that drew last. The rows of any other one are put back, since
         the script only used it to look at a batch, or to evaluate.
@@ -125,12 +129,21 @@ class RowQueue:
                 while drawn and self._is_trained(drawn[0]):  # a step ended while the other iterator was current
                     drawn.popleft()
                 self._drawn, self._undrawn = drawn, without(self._untrained(), _ranges_of(drawn))
-            position = None
-            if self._undrawn:
-                position, stop = self._undrawn[0]
+            return self._undrawn[0][0] if self._undrawn else None
+
+    def draw(self, drawn: Drawn) -> int | None:
+        """Like peek(), but also append the position to the iterator's queue."""
+        with self._lock:
+            if (position := self.peek(drawn)) is not None:
+                _, stop = self._undrawn[0]
                 self._undrawn[:1] = [(position + 1, stop)] if position + 1 < stop else []
             drawn.append(position)
             return position
+
+    def add_step_rows(self, count: int) -> None:
+        """Declare that the current step completes `count` more drawn rows, in place of the mean number per step."""
+        with self._lock:
+            self._step_rows = (self._step_rows or 0) + count
 
     def count_step(self) -> None:
         """Mark the rows of one optimizer step as trained."""
@@ -140,6 +153,8 @@ class RowQueue:
                 return
             self._learners += (self.assignment.state.learners - self._learners) / SMOOTHING_STEPS
             count = round_up(self._steps * self._batch) - round_up((self._steps - 1) * self._batch)
+            if self._step_rows is not None:
+                count, self._step_rows = min(self._step_rows, len(self._drawn)), None
             drawn = [self._drawn.popleft() for _ in range(min(count, len(self._drawn)))]
             self._completed += len(drawn)
             missing = self._skip(count - len(drawn), len(drawn)) if drawn else count

@@ -34,6 +34,10 @@ ECHO_SECONDS = SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 """The status reports a broker error if none of the syncer's own heartbeats has come back through it for this long."""
 RECENT_LOSS_SECONDS = 30.0
 """A checkpoint's training loss is the mean over the learners whose latest heartbeat is at most this old."""
+_ORDER_DIFFERS = (
+    "the samplers of {} and {} form different batches, so an epoch may repeat some rows and miss others; give all "
+    "learners the same seed, batch size and number of processes"
+)
 
 
 class SyncerState(NamedTuple):
@@ -89,6 +93,8 @@ class StatusTracker:
         self.logged = LoggedMetrics()
         self._zero_deltas = ZeroDeltas()
         self._warnings = RunWarnings()
+        self._orders: dict[int, str] = {}
+        """The first two distinct checksums of the learners' data orders, each with a learner's name."""
         self._shares = RecentShares()
         self._alone = TimeAlone()
         self._description: dict[str, Any] = {}
@@ -131,6 +137,10 @@ class StatusTracker:
         self.sums.record_first_step(now, heartbeat.since_first_step_seconds)
         if other := self.duplicates.record(heartbeat):
             self._warnings.record("duplicate_batches", describe_duplicates(heartbeat.name, other))
+        if heartbeat.order and len(self._orders) < 2:
+            self._orders.setdefault(heartbeat.order, heartbeat.name)
+            if len(self._orders) == 2:
+                self._warnings.record("order_differs", _ORDER_DIFFERS.format(*self._orders.values()))
 
     def on_warning(self, kind: str, message: str) -> None:
         self._warnings.record(kind, message)

@@ -108,6 +108,7 @@ def loss_of(layer, optimizer, x, row):
     time.sleep(0.05)
     return {"loss": layer(x).square().mean()}
 
+torch.manual_seed(0)
 rows = [{"x": x, "row": row} for row, x in enumerate(torch.randn(1203, 4))]
 if os.environ["DILOCO_COPY"] == "1":
     import lightning as L
@@ -169,3 +170,84 @@ def test_the_example_of_shared_epochs(tmp_path: Path) -> None:
         assert up.wait(3 * START_SECONDS) == 0, up.output
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
     assert summary["passes_total"] == 3 <= summary["passes"] < 5, "unshared epochs would make 6 passes"
+
+
+OWN_SAMPLER = """
+import glob, os, sys, time, torch
+from torch.utils.data import DataLoader, Sampler
+
+def note(kind, *values):
+    with open(f"{kind}-{os.getpid()}.txt", "a") as log:
+        print(*values, file=log)
+
+def loss_of(model, x, labels):
+    if model.training:
+        note("rows", *labels.tolist())
+        time.sleep(0.05)
+    else:
+        note("passes", sum(len(open(name).read().split()) for name in glob.glob("rows-*.txt")) / len(rows))
+    return {"loss": model.layer(x).square().mean()}
+
+class OwnSeed(Sampler):
+    epoch = 0
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+    def __len__(self):
+        return len(rows)
+    def __iter__(self):
+        return iter(torch.randperm(len(rows), generator=torch.Generator().manual_seed(self.epoch)).tolist())
+
+torch.manual_seed(0)
+library, per_epoch, ranks = sys.argv[1], int(sys.argv[2]), int(os.environ.get("WORLD_SIZE", 1))
+rows = [{"x": x, "labels": row} for row, x in enumerate(torch.randn(800, 4))]
+if library == "lightning":
+    import lightning as L
+
+    class Model(L.LightningModule):
+        def training_step(self, batch):
+            return loss_of(self, **batch)
+        validation_step = training_step
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), 1e-3)
+
+    model = Model()
+    model.layer = torch.nn.Linear(4, 1)
+    L.Trainer(
+        max_epochs=3, accumulate_grad_batches=2, val_check_interval=1 / per_epoch, num_sanity_val_steps=0,
+        logger=False, accelerator="cpu", devices=ranks,
+    ).fit(model, DataLoader(rows, 4 // ranks, sampler=OwnSeed(), num_workers=1), DataLoader(rows[:2], 2))
+else:
+    from transformers import Trainer, TrainingArguments
+
+    class Model(torch.nn.Module):
+        forward = loss_of
+
+    class OwnTrainer(Trainer):
+        def _get_train_sampler(self, *_):
+            return OwnSeed()
+
+    model = Model()
+    model.layer = torch.nn.Linear(4, 1)
+    args = TrainingArguments(
+        "out", per_device_train_batch_size=4 // ranks, gradient_accumulation_steps=2, use_cpu=True,
+        eval_strategy="epoch" if per_epoch == 1 else "steps", eval_steps=100 // per_epoch,
+    )
+    OwnTrainer(model, args, train_dataset=rows, eval_dataset=rows[:2]).train()
+"""
+
+
+@pytest.mark.parametrize("library", ["huggingface", "lightning"])
+@pytest.mark.parametrize(("ranks", "per_epoch"), [(1, 2), (2, 1)])
+def test_any_sampler_visits_every_row_and_evaluations_follow_the_run(
+    tmp_path: Path, library: str, ranks: int, per_epoch: int
+) -> None:
+    (tmp_path / "own.py").write_text(OWN_SAMPLER)
+    torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2"] if ranks > 1 else []
+    with start(tmp_path, "--wait-for", "2", "--", sys.executable, *torchrun, "own.py", library, str(per_epoch)) as up:
+        assert up.wait(5 * START_SECONDS) == 0, up.output
+    visits = Counter(row for file in tmp_path.glob("rows-*.txt") for row in file.read_text().split())
+    assert (len(visits), min(visits.values())) == (800, 3), up.output
+    assert visits.total() < 1.1 * 3 * 800
+    evaluated_at = [list(map(float, file.read_text().split())) for file in tmp_path.glob("passes-*.txt")]
+    expected = [number / per_epoch for number in range(1, 3 * per_epoch + 1)]
+    assert evaluated_at == [pytest.approx(expected, abs=0.3)] * 2 * ranks

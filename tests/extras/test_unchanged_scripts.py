@@ -470,3 +470,20 @@ def test_the_summary_has_a_trainer_s_warnings(run: SyncerRun, library: str) -> N
     assert "ChainedScheduler" in warnings["schedule_is_local"]
     assert "seed" in warnings["rows_differ"]
     assert "session" not in str(warnings)
+
+
+@both
+@pytest.mark.parametrize("interval", [10, 4])
+def test_a_lone_learner_evaluates_at_the_same_steps_as_its_script(run: SyncerRun, library: str, interval: int) -> None:
+    def evaluated_at(address: str | None) -> list[int]:
+        script, steps = Script(library, address), []
+        recorder = transformers.TrainerCallback() if library == "huggingface" else pl.Callback()
+        recorder.on_evaluate = recorder.on_validation_end = lambda *_, **__: steps.append(len(script.rates))
+        more: dict[str, Any] = {"max_epochs": 3, "val_check_interval": interval}
+        if library == "huggingface":
+            more = {"eval_strategy": "epoch" if interval == 10 else "steps", "eval_steps": interval}
+        script.train(recorder, max_steps=-1, **more)
+        return steps
+
+    alone = evaluated_at(None)
+    assert evaluated_at(run.address) == sorted({*alone, 30}), "the final model is always evaluated"

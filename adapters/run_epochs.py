@@ -1,0 +1,48 @@
+"""Expresses the run's progress in a script's own steps and epochs, so that it evaluates and saves as it would alone."""
+
+from __future__ import annotations
+
+from ..learner.session import Session
+
+
+class RunEpochs:
+    """Decides when a trainer that shares the rows with other learners ends its epoch: when the run completes one.
+
+    The libraries' own evaluation, checkpoints and early stopping then need no change. All ranks get the same results.
+
+    Args:
+        session: The learner's session.
+        steps: The script's length in optimizer steps.
+        steps_per_epoch: Its optimizer steps in one epoch.
+    """
+
+    def __init__(self, session: Session, steps: int, steps_per_epoch: int) -> None:
+        self._session, self.steps, self.steps_per_epoch = session, steps, steps_per_epoch
+        self._ended, self._versions = self.step // steps_per_epoch, session.versions
+        self._passed = self.step
+
+    @property
+    def step(self) -> int:
+        """The number of steps after which the script alone would be as far along as the run."""
+        progress = self._session.progress
+        return round(progress.exact / progress.steps * self.steps)
+
+    @property
+    def is_epoch_over(self) -> bool:
+        """Whether the run has completed an epoch that the trainer has not ended yet, other than its last."""
+        # Evaluating the same global weights again would use up the patience of early stopping.
+        has_new_weights = self._session.versions != self._versions
+        return has_new_weights and (self._ended + 1) * self.steps_per_epoch <= self.step < self.steps
+
+    def end_epoch(self) -> None:
+        """Record that the trainer has ended an epoch, on request or at the end of its loader."""
+        self._ended, self._versions = round(self.step / self.steps_per_epoch), self._session.versions
+
+    def pass_steps(self, *, ahead: int = 0) -> range:
+        """Return the script's steps that the run has completed since the previous call, counting from 1.
+
+        `ahead` is the number of this learner's steps that the session has not counted yet. The last step is never
+        returned, because only the final model completes it.
+        """
+        previous, self._passed = self._passed, max(self._passed, min(self.step + ahead, self.steps - 1))
+        return range(previous + 1, self._passed + 1)

@@ -1,0 +1,97 @@
+"""Two learners divide the batches of a script's own sampler."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from decoupled_diloco.adapters.shared_batches import SharedBatches
+from decoupled_diloco.common.epochs import Job, JobState, Range
+from decoupled_diloco.learner.state.row_queue import Assignment, RowQueue
+from torch.utils.data import BatchSampler, RandomSampler
+
+ROWS = 50
+
+
+class Packs:
+    """Batches of random sizes from a private generator, so their number varies. Each is repeated, as for GRPO."""
+
+    def __init__(self, repeat_count: int = 1) -> None:
+        self.rng, self.repeat_count = np.random.default_rng(), repeat_count
+
+    def __len__(self) -> int:
+        return 14 * self.repeat_count
+
+    def __iter__(self) -> Iterator[list[int]]:
+        rows = iter(self.rng.permutation(ROWS).tolist())
+        while batch := list(itertools.islice(rows, random.randint(2, 5))):
+            yield from [batch] * self.repeat_count
+
+
+class Endless(Packs):
+    def __len__(self) -> int:
+        return ROWS
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return ([row] for row in itertools.cycle(range(ROWS)))
+
+
+def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
+    """Return the batches that a learner trains on until it has completed its positions."""
+    queue, batches = RowQueue(), []
+    queue.assign(Assignment(Job(ROWS, 2, 2 * ROWS, 26), JobState(0, 0, 2, 1), 2, ranges))
+    shared = SharedBatches(sampler, queue, ROWS, run_seed=0)
+    assert shared.checksum() is not None
+    while not queue.is_exhausted:
+        for batch, _ in itertools.pairwise(itertools.chain(shared, [[]])):  # reads one batch ahead
+            batches.append(batch)
+            shared.count_trained(1)
+            queue.count_step()
+            if queue.is_exhausted:
+                break
+    assert (queue.trained, queue.is_miscounted) == (ranges, False)
+    return batches
+
+
+@pytest.mark.parametrize("cut", [1, 23, 50, 61])
+@pytest.mark.parametrize(
+    ("sampler", "visits"),
+    [
+        (lambda: BatchSampler(RandomSampler(range(ROWS)), 4, drop_last=False), 1),
+        (lambda: BatchSampler(RandomSampler(range(ROWS), num_samples=3 * ROWS), 1, drop_last=False), 3),
+        (Packs, 1),
+        (lambda: Packs(repeat_count=6), 6),
+        (Endless, 1),
+    ],
+    ids=["shuffled", "more batches than rows", "packed", "in blocks", "endless"],
+)
+def test_each_batch_is_trained_once_wherever_the_leases_end(sampler: Callable[[], Any], visits: int, cut: int) -> None:
+    batches = train(sampler(), ((0, cut), (80, 100))) + train(sampler(), ((cut, 80),))
+    assert sorted(row for batch in batches for row in batch) == sorted(2 * visits * list(range(ROWS)))
+
+
+def test_blocks_stay_whole() -> None:
+    batches = train(Packs(repeat_count=6), ((7, 31), (45, 99)))
+    assert {len(list(block)) for _, block in itertools.groupby(batches)} == {6}
+
+
+def test_an_order_that_cannot_be_repeated_is_detected_and_the_generators_are_restored() -> None:
+    class Unrepeatable(Packs):
+        def __iter__(self) -> Iterator[list[int]]:
+            return iter([[random.SystemRandom().getrandbits(64)], *super().__iter__()])
+
+    sampler = Unrepeatable()
+
+    def states() -> object:
+        return random.getstate(), torch.get_rng_state().tolist(), sampler.rng.bit_generator.state
+
+    before, shared = states(), SharedBatches(sampler, RowQueue(), ROWS, run_seed=0)
+    assert shared.checksum() is None
+    assert states() == before
+    assert isinstance(deepcopy(shared), Unrepeatable)
