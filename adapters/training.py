@@ -346,6 +346,10 @@ _FOR_TRAINERS = {
         "each learner takes only part of the script's steps, so its learning rate schedule is cut off before it has "
         "decayed; use a schedule that depends only on the step, or give the length in steps instead of epochs"
     ),
+    "rate_is_local": (
+        "this learner joined in mid-run, but its learning rate schedule counts its own steps, so it does not match "
+        "those of the others; use a schedule that depends only on the step, and let the trainer step it"
+    ),
     "steps_skipped": "the Trainer skips many optimizer steps, and their work is not merged; try bf16 instead of fp16",
     "no_tokens": "several batches in a row had no tokens, so they were not merged; check the data and its masks",
 }

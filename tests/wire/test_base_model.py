@@ -75,7 +75,7 @@ def test_the_base_is_compared_but_neither_sent_nor_stored(
     run.stop()
     run.start()
 
-    with pytest.raises(Refused, match=r"frozen tensor base\.weight; load org/base, .* send_frozen=True"):
+    with pytest.raises(Refused, match=r"frozen tensor base\.weight\. .* seed .* load org/base, .* send_frozen=True"):
         joined(run, Adapted(base=1))
     with pytest.raises(Refused, match=r"LoRA rank\D+2\D+4\b"):
         joined(run, Adapted(rank=4, dtype=torch.float16))

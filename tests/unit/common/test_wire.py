@@ -40,6 +40,7 @@ from decoupled_diloco.common.net.messages import (
     Hello,
     LearnerHeartbeat,
     Message,
+    RowSample,
     SyncerHeartbeat,
     Update,
     heartbeat_topic,
@@ -125,6 +126,10 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "evaluations": st.lists(
         st.tuples(st.just("eval_loss"), COUNTS, st.floats(-1e38, 1e38), tuples(COUNTS)), max_size=2
     ).map(tuple),
+    "warnings": tuples(st.tuples(st.just("rows_not_shared"), text(700))),
+    "row_sample": st.none()
+    | st.builds(RowSample, COUNTS, st.booleans(), tuples(st.tuples(text(64), tuples(st.none() | st.floats(-9, 9))))),
+    "order": COUNTS,
     "for_metrics": st.booleans(),
     "epochs_per_step": SECONDS,
     "in_epochs": st.booleans(),

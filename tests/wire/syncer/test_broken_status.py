@@ -87,6 +87,14 @@ def eventful_run(guard: Guard) -> object:
         for _ in range(100):
             network.to_syncer(steady.link, Metrics(run="run", name="steady", incarnation=1, values=(("x", 1, 1.0),)))
 
+    def cause_warnings() -> None:
+        network.to_syncer(steady.link, Metrics(**steady.link.me.sender, values=(), warnings=(("no_tokens", "none"),)))
+        network.syncer.leader.warn_about_model("data_differs", "other data")
+        heartbeat = network.rounds.members.by_name["steady"].heartbeat
+        assert heartbeat is not None
+        for name in ("original", "copy"):
+            network.syncer.status.on_heartbeat(replace(heartbeat, name=name, batches=tuple(range(8))), network.now)
+
     def restart() -> None:
         """Kill a syncer that has logged its stop."""
         network.syncer.stop(network.now)
@@ -95,6 +103,7 @@ def eventful_run(guard: Guard) -> object:
 
     steady = run.add("steady", ScriptLength(), lambda me: me.train(0.5))
     run.add("diverging", ScriptLength(), diverge)
+    network.at(1.4, cause_warnings)
     network.at(1.5, log_too_often)
     network.at(2.5, lambda: setattr(network.syncer.health, "storage_problem", "the disk is full"))
     network.at(4.0, restart)
