@@ -20,6 +20,7 @@ class RunEpochs:
         self._session, self.steps, self.steps_per_epoch = session, steps, steps_per_epoch
         self._ended, self._versions = self.step // steps_per_epoch, session.versions
         self._passed = self.step
+        self._passed_at = session.local_steps, session.versions
 
     @property
     def step(self) -> int:
@@ -44,5 +45,9 @@ class RunEpochs:
         `ahead` is the number of this learner's steps that the session has not counted yet. The last step is never
         returned, because only the final model completes it.
         """
-        previous, self._passed = self._passed, max(self._passed, min(self.step + ahead, self.steps - 1))
+        local_steps, versions = self._session.local_steps + ahead, self._session.versions
+        (steps_before, versions_before), self._passed_at = self._passed_at, (local_steps, versions)
+        # Between merges, the global weights do not change, so evaluations must not come faster than they would alone.
+        limit = self.steps if versions != versions_before else self._passed + local_steps - steps_before
+        previous, self._passed = self._passed, max(self._passed, min(self.step + ahead, self.steps - 1, limit))
         return range(previous + 1, self._passed + 1)

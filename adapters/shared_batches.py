@@ -150,7 +150,8 @@ def _seeded(samplers: list[Any], seed: int) -> Iterator[None]:
         torch.default_generator.manual_seed(other_seed)
         for sampler in samplers:
             for name, value in list(getattr(sampler, "__dict__", {}).items()):
-                if type(value) in replacements:
-                    restore.callback(setattr, sampler, name, value)
-                    setattr(sampler, name, replacements[type(value)])
+                may_be_shuffled_in_place = type(value) in (list, np.ndarray)
+                if may_be_shuffled_in_place or type(value) in replacements:
+                    restore.callback(vars(sampler).update, {name: value})
+                    vars(sampler)[name] = copy(value) if may_be_shuffled_in_place else replacements[type(value)]
         yield

@@ -204,7 +204,8 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 @click.option(
     "--share-model",
     is_flag=True,
-    help="Upload the weights of your own --model if the run has none yet. The hub and all members can then read them.",
+    help="Upload the weights of your own --model, or of the COMMAND of `diloco join`, if the run has none yet. The hub "
+    "and all members can then read them.",
 )
 @options_of(UpConfig, "data", "device")
 @click.option(
@@ -253,10 +254,13 @@ def _run_learner(context: click.Context, command: tuple[str, ...], options: dict
         from ..launcher.learner_command import run_learner_command
 
         target = ("broker", "run", "name", "key")
-        accepted = (*target, *ScriptOptions.types(), "join_timeout_seconds")  # `diloco join` itself waits for the hub
+        # `diloco join` itself waits for the hub.
+        accepted = (*target, *ScriptOptions.types(), "join_timeout_seconds", "share_model")
         reject_options([name for name in options if name not in accepted], _BUILT_IN_ONLY)
         given = {variable(name): str(options[name]) for name in target if options[name]}
-        given |= ScriptOptions.of(options).script_environment(options["run"])
+        is_invited = context.command.name == "join"  # the hub may be someone else's
+        share_model = options["share_model"] or not is_invited
+        given |= ScriptOptions.of(options).script_environment(options["run"], share_model=share_model)
         if isinstance(key := options["key"], KeyText):
             given[variable("key")] = os.fsdecode(key.content)
         return run_learner_command(command, given)

@@ -32,13 +32,19 @@ class ScriptOptions(Settings):
         super().__post_init__()
         self._arguments()
 
-    def script_environment(self, run: str = "") -> dict[str, str]:
-        """Return the variables to add to the command's environment. `run` is the run's name, if it is known."""
+    def script_environment(self, run: str = "", *, share_model: bool = True) -> dict[str, str]:
+        """Return the variables to add to the command's environment.
+
+        Args:
+            run: The run's name, if it is known.
+            share_model: If False, the script does not upload its initial weights.
+        """
+        arguments = self._arguments() if share_model else {"share_model": False} | self._arguments()
         # Each learner opens its own W&B run. A group that the script passes to wandb.init() takes precedence.
         group = {"WANDB_RUN_GROUP": os.environ.get("WANDB_RUN_GROUP") or run} if run else {}
         return group | {
             "PYTHONPATH": os.pathsep.join(filter(None, [str(AUTOLOAD), os.environ.get("PYTHONPATH")])),
-            JOIN_OPTIONS_VARIABLE: json.dumps(self._arguments()),
+            JOIN_OPTIONS_VARIABLE: json.dumps(arguments),
         }
 
     def script_flags(self) -> list[str]:

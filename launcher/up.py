@@ -170,6 +170,9 @@ def _how_to_join(supervisor: Supervisor, *, is_terminal: bool) -> list[str]:
         words = ["join", "INVITATION"]
         lines += [f"  invitation:   it is secret, and this is not a terminal; to show it: diloco invite {folder}"]
     words += [*config.script_flags(), "--", "python", "YOUR_SCRIPT.py"] if task is None else join_inputs(task, config)
+    brings_own_weights = words[0] == "join" if task is None else "--model" in words
+    if brings_own_weights and not config.learners:
+        lines += ["  note:         one learner must add --share-model, which uploads its initial weights to this run"]
     if task is None and not config.learners:
         lines += ["  note:         learners bring their own script; for the built-in one, add --model or --task text"]
         lines += [f"  end early:    diloco stop {folder} (a learner that stops early only leaves the run)"]
@@ -186,8 +189,6 @@ def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
     is_model_folder = bool(task.model) and not task.model_commit
     if is_model_folder:
         words += ["--model", "FOLDER" if is_remote else task.model]
-        if not config.learners:  # the initial weights must come from a learner that joins
-            words.append("--share-model")
     if config.share_data:
         return words
     if data is not None:

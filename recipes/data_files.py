@@ -180,6 +180,6 @@ def _parquet_batches(file: Path) -> Iterator[Any]:
     with _open(file) as opened:
         table = import_module("pyarrow.parquet").ParquetFile(opened, buffer_size=BLOCK_BYTES, pre_buffer=False)
         for group in range(table.num_row_groups):
-            # At worst, each row repeats one value that fills the whole group.
+            # Each row may repeat one value that fills the whole group. A single row is always decoded in full.
             rows = BATCH_BYTES // max(1, table.metadata.row_group(group).total_byte_size)
             yield from table.iter_batches(min(max(1, rows), BATCH_ROWS), [group], use_threads=False)

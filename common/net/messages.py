@@ -489,9 +489,9 @@ class Notice(Identified, kind="notice"):
     """Syncer -> one learner: a warning, or an instruction to reset, rejoin or leave."""
 
     term: int = _f(_term)
-    kind: str = _f(_one_of(("reset", "membership_lost", "name_taken", "run_stopped", *WARNING_NOTICES)))
-    """reset: drop all pending work and fetch every fragment again. membership_lost: join again. name_taken: give up.
-    run_stopped: upload the unmerged work and leave; it is also sent to a learner that is still joining."""
+    kind: str = _f(_one_of(("reset", "membership_lost", "name_taken", "refused", "run_stopped", *WARNING_NOTICES)))
+    """reset: drop all pending work and fetch every fragment again. membership_lost: join again. name_taken, refused:
+    give up. run_stopped: upload the unmerged work and leave; it is also sent to a learner that is still joining."""
     message: str = _f(_text(1000))
     """The explanation for the user. No decision depends on it."""
 
@@ -637,7 +637,7 @@ class Receipt(Identified, kind="receipt"):
     missing: tuple[int, ...] = _f(_list(_whole(0, 2**22), RECEIPT_CHUNKS), default=())
     """The chunks to send again."""
     reason: str = _f(_text(1000), default="")
-    """Why the syncer discarded the upload or, in reply to Metrics, why it refuses the learner; otherwise empty."""
+    """Why the syncer discarded the upload; empty if it did not."""
 
 
 @dataclass(frozen=True, kw_only=True)

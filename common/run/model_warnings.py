@@ -24,6 +24,7 @@ LEARNER_WARNINGS = {
     "rows_miscounted": "The length of an epoch is wrong",
     "rows_not_shared": "Rows are repeated and missed",
     "schedule_is_local": "The scheduler does not follow the run",
+    "steps_skipped": "Many steps were skipped",
     "weights_replaced": "Loaded weights were discarded",
 }
 """The title of each kind of warning that a learner may send. The kind is also the name of its log event."""

@@ -1,17 +1,18 @@
 """Fingerprints a few rows of a dataset, so that the syncer can tell whether the learners hold the same rows.
 
 Each column of a row becomes one number. Whatever may differ between correct copies of a dataset is left out or
-tolerated: random augmentation, file paths, and rounding. syncer/protocol/row_check.py compares the results.
+tolerated: random augmentation, file paths, dates and rounding. syncer/protocol/row_check.py compares the results.
 """
 
 from __future__ import annotations
 
 import random
+import re
 import warnings
 import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
-from itertools import islice
+from itertools import groupby, islice
 from numbers import Real
 from typing import Any
 
@@ -28,6 +29,10 @@ log = get_logger("learner")
 
 MAX_ELEMENTS = 2**14
 """Approximate limit on the elements of an array that count toward its fingerprint."""
+PREAMBLE_TOKENS, MIN_TOKENS = 64, 16
+"""A fingerprint omits the first PREAMBLE_TOKENS of a sequence, but always covers its last MIN_TOKENS."""
+_PATH = re.compile(r"(/|~/|\.+/|[A-Za-z]:\\).*|.*[/\\].*\.\w{1,5}")
+"""One line that starts or ends like a path, which may contain spaces."""
 ROW_SECONDS = 10.0
 """How long a worker process may take to read one row, before the check is skipped."""
 
@@ -113,8 +118,10 @@ def _columns(value: Any, name: str) -> Iterator[tuple[str, Any]]:
 def _fingerprint(value: Any) -> float | None:
     """Return a checksum of text or integers, a number that varies smoothly for floats or pixels, or else None."""
     if isinstance(value, str):
-        may_be_path = "/" in value or "\\" in value
-        return None if may_be_path else _checksum(value.encode(errors="replace"))
+        if _PATH.fullmatch(value[:1000]):
+            return None
+        words = [word for word in value.split() if "/" not in word and "\\" not in word]
+        return _checksum(" ".join(_without_preamble(words)).encode(errors="replace")) if words else None
     if isinstance(value, Tensor):
         if value.layout != torch.strided:
             return None
@@ -131,7 +138,15 @@ def _fingerprint(value: Any) -> float | None:
         array = np.nan_to_num(array.astype(np.float64)).clip(-1e30, 1e30)
         signs = np.random.RandomState(0).choice([-1.0, 1.0], array.size)
         return round(float((signs * array).sum() / (np.sqrt(np.square(array).sum()) + 1)), 3)
-    return _checksum(array.astype("<i8").tobytes()) if array.dtype.kind in "biu" else None
+    if array.dtype.kind not in "biu":
+        return None
+    runs = [(int(value), len(list(run))) for value, run in groupby(array.tolist())]  # so padding counts as one token
+    return _checksum(repr((array.size, _without_preamble(runs))).encode())
+
+
+def _without_preamble(tokens: list[Any]) -> list[Any]:
+    """Drop the first tokens or words of a text, because some chat templates begin with today's date."""
+    return max(tokens[PREAMBLE_TOKENS:], tokens[-MIN_TOKENS:], key=len)
 
 
 def _checksum(content: bytes) -> float:

@@ -142,8 +142,6 @@ class LearnerCore:
                     self._on_notice(message)
                 case Receipt(for_metrics=True) if self._is_for_me(message):
                     self.mailbox.metrics.confirm(message.upload)
-                    if message.reason:
-                        raise Refused(f"run {self.me.run} rejects {self.me.name}: {message.reason}")
                 case Receipt() if self._is_for_me(message):
                     self.outbox.sender.receive(message)
             self._take_own_parts(now)
@@ -296,8 +294,9 @@ class LearnerCore:
     def _on_notice(self, notice: Notice) -> None:
         if notice.kind in WARNING_NOTICES:
             log.warning(notice.kind, learner=self.me.name, message=notice.message)
-        elif notice.kind == "name_taken":
-            raise Occupied(f"run {self.me.run} rejects {self.me.name}: {notice.message}")
+        elif notice.kind in ("name_taken", "refused"):
+            error = Occupied if notice.kind == "name_taken" else Refused
+            raise error(f"run {self.me.run} rejects {self.me.name}: {notice.message}")
         elif notice.kind == "run_stopped":
             if not self._joined:
                 raise RunStopped.of(self.me.run)

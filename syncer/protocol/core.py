@@ -333,6 +333,8 @@ class SyncerCore:
         logged_seconds = _seconds_trained(self.rounds, member.name) if is_returning else 0.0
         if self.rounds.heartbeat(heartbeat, now) is None:  # its Goodbye has overtaken this heartbeat
             raise Malformed("stranger", "not a member")
+        if member.refusal:  # the first notice may have been lost
+            self.leader.notify(member.who, "refused", member.refusal)
         self.status.on_heartbeat(heartbeat, now)
         if is_returning:
             self.status.on_return(_seconds_trained(self.rounds, member.name) - logged_seconds, now)
@@ -363,11 +365,10 @@ class SyncerCore:
             # Private sites have validation sets of their own, whose losses cannot be compared.
             source = member.name if member.site.startswith(PRIVATE_SITE) else ""
             self.evaluated(Evaluation(min(step, self.steps), loss, metric, source, versions))
+        if message.row_sample is not None and member.site == SHARED_SITE:
+            self._check_rows(member, message.row_sample)
         if message.values or message.warnings or message.row_sample:
-            refusal = self._check_rows(member, message.row_sample)
-            receipt = Receipt(
-                **self.leader.address(message.who), for_metrics=True, upload=message.upload, reason=refusal
-            )
+            receipt = Receipt(**self.leader.address(message.who), for_metrics=True, upload=message.upload)
             if message.evaluations:  # the learner may exit on this receipt, so they must be durable first
                 self.wal.hold(receipt)
             else:
@@ -375,23 +376,21 @@ class SyncerCore:
         if dropped:
             raise Malformed("names", f"it already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
 
-    def _check_rows(self, member: Member, sample: RowSample | None) -> str:
-        """Warn if a learner's rows differ from the run's. Return the reason for refusing it, or ''."""
-        if sample is None or member.site != SHARED_SITE:
-            return ""
+    def _check_rows(self, member: Member, sample: RowSample) -> None:
+        """Warn if a learner's rows differ from the run's, and refuse whoever would certainly harm the model."""
         rounds = self.rounds
         difference = self._row_check.check(member, sample, rounds.members, shares_epochs=rounds.shared is not None)
         if difference is None:
-            return ""
+            return
         message, refused = difference
-        outcome = f"the run has refused {first_names([name for name, _ in refused])}: " if refused else ""
-        self.leader.warn_about_model("rows_differ", outcome + message, learner=member.name)
-        if member.who in refused:
-            return message
-        self.leader.notify(member.who, "rows_differ", outcome + message)
-        for who in refused:  # their own samples have been confirmed already
-            self.actions.send(Receipt(**self.leader.address(who), for_metrics=True, upload=0, reason=message))
-        return ""
+        for each in refused:
+            each.refusal = message
+            self.leader.notify(each.who, "refused", message)
+        if refused:
+            message = f"the run continues without {first_names([each.name for each in refused])}, because {message}"
+        else:
+            self.leader.notify(member.who, "rows_differ", message)
+        self.leader.warn_about_model("rows_differ", message, learner=member.name)
 
     def evaluated(self, evaluation: Evaluation) -> None:
         """Handle an evaluation of the global model, from a learner or from the evaluator's file."""

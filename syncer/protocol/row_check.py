@@ -17,15 +17,15 @@ _ROWS = (
     "be missed; give every split and shuffle a seed, as in train_test_split(seed=0)"
 )
 _LABELS = (
-    "{} labels the same rows differently than {} (in {}), so merging mixes up the classes; number the labels in a "
-    "fixed order, as with sorted(set(labels)), and give any random choice a seed"
+    "the training rows of {} differ from those of {} in {} only. If those are labels or tokens, merging mixes them up; "
+    "number them in a fixed order, as with sorted(set(labels)), and give every split and random choice a seed"
 )
 _PRIVATE = ". If each learner is meant to have its own data, pass --private-data"
 
 
 class Difference(NamedTuple):
     message: str
-    refused: list[Who]
+    refused: list[Member]
     """The learners that must leave the run. If there are none, the message is only a warning."""
 
 
@@ -57,14 +57,14 @@ class RowCheck:
         is_certain = are_tables and (is_relabeled or (shares_epochs and not matching))
         other = peers[0].name if peers else self._holders[0][0]
         names = member.name, "its previous process" if other == member.name else other
-        message = (_LABELS if is_relabeled else _ROWS).format(*names, ", ".join(differing[:3])) + _PRIVATE
+        message = (_LABELS if matching else _ROWS).format(*names, ", ".join(differing[:3])) + _PRIVATE
 
         # The first learner of `diloco up` saves to the user's output directory, so it must not lose a race to report.
         has_priority = member.name == FIRST_LEARNER and all(member.joined_at <= each.joined_at for each in peers)
-        refused = [member.who]
+        refused = [member]
         if has_priority or not peers:  # without peers, a refusal would leave the run without learners
             self._reference, self._holders = sample, [member.who]
-            refused = [each.who for each in peers]
+            refused = peers
         return Difference(message, refused if is_certain else [])
 
     def to_json(self) -> list[Any]:

@@ -149,6 +149,8 @@ class Member:
     """The learner's latest heartbeat; None before the first."""
     heard_step: int | None = None
     """The run's global step when the learner's latest heartbeat arrived."""
+    refusal: str = ""
+    """Why the learner must leave although it was admitted; otherwise empty."""
     rejected: int = 0
     rejected_in_a_row: int = 0
     reset_at: float = float("-inf")

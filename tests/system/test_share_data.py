@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 import torch
+from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.launcher.hub import invitation_for
 from run import START_SECONDS, Process, Run
 from safetensors.torch import load_file
+from transport import free_port
 from waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -25,3 +28,23 @@ def test_a_learner_without_data_trains_and_saves_the_final_model(tmp_path: Path)
     saved = load_file(tmp_path / "far" / "it-model-2" / "model.safetensors")
     torch.testing.assert_close(saved, load_file(run.folder.model), rtol=0, atol=0)
     assert not run.folder.data_archive.exists()
+
+
+def test_an_invited_script_uploads_its_weights_only_with_consent(tmp_path: Path) -> None:
+    code = """
+import decoupled_diloco, time, torch
+with decoupled_diloco.join(torch.nn.Linear(4, 4), None) as session:
+    while session.step(1):
+        time.sleep(0.02)
+"""
+    hub = f"--run it --learners 0 --host 127.0.0.1 --broker-port {free_port()} --steps 24"
+    with Process(tmp_path, "up", *hub.split()) as up:
+        up.wait_for_output("--share-model", START_SECONDS)
+        invitation, command = (
+            invitation_for(RunFolder(tmp_path / "runs" / "it")).text(),
+            ("--", sys.executable, "-c", code),
+        )
+        with Process(tmp_path / "private", "join", invitation, *command) as private:
+            private.wait_for_output("no learner has offered the initial weights", START_SECONDS)
+        with Process(tmp_path / "willing", "join", invitation, "--share-model", *command) as willing:
+            assert willing.wait(START_SECONDS) == 0, willing.output

@@ -68,4 +68,4 @@ def test_a_learner_with_other_labels_is_refused_unless_its_data_is_private(tmp_p
                 assert mailbox.status is not None
                 assert (mailbox.metrics.count, mailbox.status.batches) == (0, ())
         run.stop()
-    assert_mentions(RunFolder(tmp_path).summary()["warnings"]["rows_differ"], "refused b")
+    assert_mentions(RunFolder(tmp_path).summary()["warnings"]["rows_differ"], "without b")

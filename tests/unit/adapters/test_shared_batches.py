@@ -24,12 +24,14 @@ class Packs:
 
     def __init__(self, repeat_count: int = 1) -> None:
         self.rng, self.repeat_count = np.random.default_rng(), repeat_count
+        self.rows = list(range(ROWS))
 
     def __len__(self) -> int:
         return 14 * self.repeat_count
 
     def __iter__(self) -> Iterator[list[int]]:
-        rows = iter(self.rng.permutation(ROWS).tolist())
+        self.rng.shuffle(self.rows)
+        rows = iter(self.rows)
         while batch := list(itertools.islice(rows, random.randint(2, 5))):
             yield from [batch] * self.repeat_count
 

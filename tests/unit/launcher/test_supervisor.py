@@ -182,4 +182,4 @@ def test_the_join_command_names_only_what_the_run_cannot_supply() -> None:
     assert join_inputs(on_hub, local) == ["--data", "a.jsonl"]
     assert join_inputs(in_folder, local) == ["--model", "/it", "--data", "a.jsonl"]
     assert join_inputs(in_folder, remote) == ["--model", "FOLDER", "--data", "FILE"]
-    assert "--share-model" in join_inputs(in_folder, UpConfig(learners=0))
+    assert "--share-model" not in join_inputs(in_folder, UpConfig(learners=0)), "pasting a command is no consent"

@@ -49,7 +49,7 @@ def refusals(dataset: Callable[[int], Any], names: tuple[str, str] = ("a", "b"),
         sample = sample_rows(dataset(number), SimpleNamespace(num_workers=0))
         assert sample is not None
         difference = check.check(member, sample, members, shares_epochs=epochs)
-    return difference and [name for name, _ in difference.refused]
+    return difference and [each.name for each in difference.refused]
 
 
 HARMLESS: dict[str, Callable[[int], Any]] = {
@@ -57,12 +57,14 @@ HARMLESS: dict[str, Callable[[int], Any]] = {
     "noise": lambda _: Computed(lambda i: (FLOATS[i] + torch.randn(64), LABELS[i])),
     "a private generator": lambda _: Computed(lambda i: (random.SystemRandom().sample(range(50), 8), LABELS[i])),
     "paths": lambda n: table(lambda i: {"file": (f"{i}.png", f"/my data/{i}.png")[n], "dir": f"C:\\{n}", "y": i}),
+    "a date in the template": lambda n: table(lambda i: [*range(20), 900 + n, *IDS[i].tolist() * 2] + [0] * 99),
     "half precision": lambda n: TensorDataset(FLOATS.bfloat16() if n else FLOATS, FLOATS[:, 0] * 1e-9 * (-1) ** n),
     "another decoder": lambda n: table(lambda i: PIXELS[i] + n * (PIXELS[i] % 2)),
     "another integer type": lambda n: TensorDataset(IDS.int() if n else IDS),
 }
 CERTAIN: dict[str, Callable[[int], Any]] = {
     "tokens": lambda n: split(TensorDataset(IDS, torch.ones(ROWS), LABELS), n),
+    "markup": lambda n: split(table(lambda i: f"Put {i} + 1/2 between <a> and </a>"), n),
     "floats": lambda n: split(TensorDataset(FLOATS), n),
     "chats": lambda n: split(table(lambda i: {"messages": [{"role": "user", "content": f"question {i}"}]}), n),
     "two swapped labels": lambda n: table(lambda i: {"ids": IDS[i], "labels": (n, 1 - n, 2, 3)[i % 4]}),
