@@ -286,6 +286,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def _should_validate(self, trainer: Trainer, should_validate: Callable[..., bool], *args: Any) -> bool:
         """Apply `val_check_interval` to the run's batches instead of this learner's, and Lightning's other rules."""
         epochs, interval, epoch_batches = self._epochs, trainer.val_check_batch, trainer.num_training_batches
+        if epochs is not None and self._training.session.finished:
+            return bool(trainer.enable_validation)  # check_val_every_n_epoch must not skip the final model
         if epochs is None or not interval or not self._training.active:
             return should_validate(*args)
 

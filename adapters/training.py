@@ -224,7 +224,8 @@ class Training:
         self.set_rates(advance=False)  # the session checks this step's rates, which the scheduler has overwritten
         if not self._has_scheduler:
             self.session.learning_rate(lambda _: 1.0)  # or the session would warn that a schedule is cut off
-        self.session.step(tokens=tokens, loss=loss, batch=main_input(batch))
+        # Assigned batches are not duplicates, although a sampler that does not shuffle repeats them in each epoch.
+        self.session.step(tokens=tokens, loss=loss, batch=main_input(batch) if self._shared_batches is None else None)
         self.set_rates()
         if self.session.preempted:  # leave now, because saving a checkpoint could use up the grace period
             self.leave()
@@ -336,7 +337,7 @@ _FOR_TRAINERS = {
     "rows_not_shared": (
         "the run does not divide the rows of this Trainer's loader among the learners, so an epoch repeats some rows "
         "and misses others (a quarter or more with two learners); to visit every row, use one loader with the default "
-        "sampler, or give each learner its own part of the data and pass --private-data"
+        "sampler and leave share_rows on, or give each learner its own part of the data and pass --private-data"
     ),
     "rows_miscounted": (
         "the Trainer draws a very different number of rows per step than its batch size implies, so the run's length "

@@ -169,11 +169,13 @@ def _usual_rise(losses: Sequence[float], means: Sequence[float], levels: Sequenc
     # A Trainer reports a new loss only every few steps, so with slow steps, most samples repeat the previous one.
     changes = [abs(after - before) for before, after in pairwise(losses) if after != before]
     noise = NOISE_FACTOR * median(changes) if len(changes) > RECENT_POINTS else 0.0
-    # A swing is a rise from which the loss has recovered: the height above the lowest means before and after it.
-    lows = map(max, accumulate(means, min), reversed(list(accumulate(reversed(means), min))))
-    swings = sorted(level - low for level, low in zip(levels, lows, strict=True))
-    # A spike must not excuse a later divergence, so a swing counts only if it is frequent or not far above the noise.
-    frequent, largest = swings[len(swings) * 9 // 10], min(swings[-1], 1.5 * noise)
+    # A swing is a rise above the lowest mean so far, after which the loss has returned to that low.
+    lows = zip(levels, accumulate(means, min), reversed(list(accumulate(reversed(means), min))), strict=True)
+    swings = [level - before if after <= before + noise / 2 else 0.0 for level, before, after in lows]
+    # A spike must not excuse a later divergence. So swings count only up to a little more than the noise, unless they
+    # are frequent in both halves of the run.
+    halves = sorted(swings[: len(swings) // 2]), sorted(swings[len(swings) // 2 :])
+    frequent, largest = min(half[len(half) * 9 // 10] for half in halves), min(max(swings), 1.5 * noise)
     return max(noise, SWING_FACTOR * max(frequent, largest))
 
 

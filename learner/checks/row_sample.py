@@ -6,6 +6,8 @@ tolerated: random augmentation, file paths, dates and rounding. syncer/protocol/
 
 from __future__ import annotations
 
+import fcntl
+import os
 import random
 import re
 import warnings
@@ -14,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from itertools import groupby, islice
 from numbers import Real
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -60,7 +63,9 @@ def sample_rows(dataset: Any, loader: Any = None) -> RowSample | None:
         message = f"the rows are not compared with those of other learners, because reading one failed: {error!r:.200}"
         log.info("rows_not_compared", message=message)
         return None
-    columns = []
+    columns: list[tuple[str, tuple[float | None, ...]]] = []
+    if type(dataset) is Subset:  # this reveals an unseeded random_split() even if every column is augmented
+        columns.append(("the subset's indices", tuple(_fingerprint(dataset.indices[index]) for index in indices)))
     for name in sorted({name for row in rows for name in row}):
         values = tuple(row.get(name) for row in rows)
         is_repeatable = values[:SAMPLED_ROWS] == values[SAMPLED_ROWS:]  # otherwise it is randomly augmented
@@ -80,13 +85,18 @@ def _is_stored(dataset: Any) -> bool:
 
 
 def _read_in_worker(dataset: Any, indices: list[int], worker_init_fn: Any) -> list[dict[str, float]]:
+    def start_worker(worker_id: int) -> None:
+        _reopen_files()
+        if worker_init_fn is not None:
+            worker_init_fn(worker_id)
+
     loader = DataLoader(
         dataset,
         batch_size=None,
         sampler=indices,
         collate_fn=_fingerprints,
         num_workers=1,
-        worker_init_fn=worker_init_fn,
+        worker_init_fn=start_worker,
         timeout=ROW_SECONDS,
         multiprocessing_context="fork",  # other methods would run a script without a main guard again
         generator=torch.Generator(),  # leaves the script's random numbers as they are
@@ -94,6 +104,16 @@ def _read_in_worker(dataset: Any, indices: list[int], worker_init_fn: Any) -> li
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # about a fork with threads, which the timeout covers
         return list(loader)
+
+
+def _reopen_files() -> None:
+    """Give a forked process its own file offsets, so that its reads do not move those of the training process."""
+    for link in list(Path("/proc/self/fd").iterdir()):
+        descriptor = int(link.name)
+        if link.is_file() and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+            with link.open("rb", buffering=0) as own:
+                own.seek(os.lseek(descriptor, 0, os.SEEK_CUR))
+                os.dup2(own.fileno(), descriptor)
 
 
 def _fingerprints(row: Any) -> dict[str, float]:
@@ -134,10 +154,12 @@ def _fingerprint(value: Any) -> float | None:
     # Image and audio decoders round differently, too.
     is_rounded = array.dtype.kind == "f" or (array.dtype in (np.uint8, np.int16) and array.size > 1)
     if is_rounded:
-        # A random projection: about 1 apart for unrelated arrays, and 0.01 apart for a relative error of 1%.
         array = np.nan_to_num(array.astype(np.float64)).clip(-1e30, 1e30)
+        if array.size == 1:
+            return round(float(np.arcsinh(array[0])), 3)
+        # A random projection: about 1 apart for unrelated arrays, and 0.01 apart for a relative error of 1%.
         signs = np.random.RandomState(0).choice([-1.0, 1.0], array.size)
-        return round(float((signs * array).sum() / (np.sqrt(np.square(array).sum()) + 1)), 3)
+        return round(float((signs * array).sum() / (np.sqrt(np.square(array).sum()) + 1e-3)), 3)
     if array.dtype.kind not in "biu":
         return None
     runs = [(int(value), len(list(run))) for value, run in groupby(array.tolist())]  # so padding counts as one token

@@ -14,11 +14,13 @@ MIN_ROWS = 2
 """A column differs if this many of the sampled rows do. A rare augmentation can hit the same row in both readings."""
 _ROWS = (
     "the training rows of {} differ from those of {} (in {}), so validation rows may leak into training, and rows may "
-    "be missed; give every split and shuffle a seed, as in train_test_split(seed=0)"
+    "be missed; start a new run in which every split, shuffle and random preprocessing step has a seed, as in "
+    "train_test_split(seed=0)"
 )
 _LABELS = (
     "the training rows of {} differ from those of {} in {} only. If those are labels or tokens, merging mixes them up; "
-    "number them in a fixed order, as with sorted(set(labels)), and give every split and random choice a seed"
+    "start a new run that numbers them in a fixed order, as with sorted(set(labels)), and has a seed for every split "
+    "and random preprocessing step"
 )
 _PRIVATE = ". If each learner is meant to have its own data, pass --private-data"
 

@@ -36,7 +36,7 @@ RECENT_LOSS_SECONDS = 30.0
 """A checkpoint's training loss is the mean over the learners whose latest heartbeat is at most this old."""
 _ORDER_DIFFERS = (
     "the samplers of {} and {} form different batches, so an epoch may repeat some rows and miss others; give all "
-    "learners the same seed, batch size and number of processes"
+    "learners the same seed, batch size and number of processes, and seed any split of the sampler's indices"
 )
 
 

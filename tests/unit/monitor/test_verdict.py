@@ -117,5 +117,12 @@ def test_the_swings_of_grouping_by_length_are_no_rise_but_a_real_one_is(groups: 
         assert verdict("training", [loss for loss in swings + ending for _ in range(repeats)]).has_risen == has_risen
 
 
+@pytest.mark.parametrize(
+    "losses", [line(4, 2.6, 2.2, 2.1, 11, 5, 3.6, 3.5), line(4, 2.3, 5, 2.2, 2.1, 2.05, 2.02, 2.01, 2, 3.6)]
+)
+def test_a_loss_that_has_recovered_only_partly_or_only_once_has_risen(losses: list[float]) -> None:
+    assert verdict("training", losses).has_risen
+
+
 def test_one_spike_does_not_excuse_a_later_rise() -> None:
     assert verdict("training", [*line(5.5, 2.5, 2.2), 6.0, 5.0, 4.0, *line(2.2, 2.1, 2.0, 2.0, 2.8)]).has_risen

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -38,7 +39,9 @@ def table(row: Callable[[int], Any]) -> list[Any]:
 
 
 def split(dataset: Any, seed: int) -> Any:
-    return random_split(dataset, [0.9, 0.1], torch.Generator().manual_seed(seed))[0]
+    """Return a random part that can be told from another only by its rows, unlike a Subset."""
+    indices = random.Random(seed).sample(range(ROWS), ROWS)
+    return (Computed if isinstance(dataset, Computed) else table)(lambda index: dataset[indices[index]])
 
 
 def refusals(dataset: Callable[[int], Any], names: tuple[str, str] = ("a", "b"), *, epochs: bool = True) -> Any:
@@ -65,6 +68,7 @@ HARMLESS: dict[str, Callable[[int], Any]] = {
 CERTAIN: dict[str, Callable[[int], Any]] = {
     "tokens": lambda n: split(TensorDataset(IDS, torch.ones(ROWS), LABELS), n),
     "markup": lambda n: split(table(lambda i: f"Put {i} + 1/2 between <a> and </a>"), n),
+    "prices": lambda n: split(table(lambda i: 1000.0 * i), n),
     "floats": lambda n: split(TensorDataset(FLOATS), n),
     "chats": lambda n: split(table(lambda i: {"messages": [{"role": "user", "content": f"question {i}"}]}), n),
     "two swapped labels": lambda n: table(lambda i: {"ids": IDS[i], "labels": (n, 1 - n, 2, 3)[i % 4]}),
@@ -73,6 +77,7 @@ UNCERTAIN: dict[str, Callable[[int], Any]] = {
     "a split of augmented rows": lambda n: split(Computed(lambda i: (torch.randn(4), LABELS[i])), n),
     "a split of images": lambda n: split(Computed(PIXELS.__getitem__), n),
     "other inputs for the same labels": lambda n: TensorDataset(IDS + n, LABELS),
+    "a random_split": lambda _: random_split(Computed(lambda _: torch.randn(4)), [0.9, 0.1])[0],
     "another length": lambda n: TensorDataset(IDS[5 * n :]),
 }
 
@@ -118,6 +123,13 @@ def test_a_dataset_that_workers_may_read_is_not_opened_in_the_training_process()
     assert torch.equal(state, torch.get_rng_state())
     assert sample is not None
     assert sample == sample_rows(Computed(row), SimpleNamespace(num_workers=0))
+
+
+def test_the_worker_does_not_move_the_offset_of_an_open_file(tmp_path: Path) -> None:
+    (tmp_path / "rows").write_bytes(bytes(range(ROWS)))
+    with (tmp_path / "rows").open("rb", buffering=0) as file:
+        assert sample_rows(Computed(lambda index: (file.seek(index), file.read(1)[0]))) is not None
+        assert file.tell() == 0
 
 
 def test_a_dataset_that_cannot_be_read_has_no_sample() -> None:
