@@ -125,7 +125,8 @@ def _json_lines(file: Path) -> Iterator[tuple[str, Any]]:
 
 def _json_records(file: Path) -> Iterator[Any]:
     """Yield the items of a JSON array, or consecutive objects. json.load() would hold all of them in memory."""
-    decode, number = json.JSONDecoder(strict=False).raw_decode, 1
+    # A table that was exported from pandas has NaN for its missing values.
+    decode, number = json.JSONDecoder(strict=False, parse_constant=lambda _: None).raw_decode, 1
     with io.TextIOWrapper(_open(file), "utf-8-sig") as opened:
         text = opened.read(BLOCK_BYTES).lstrip()
         position, ending = (1, "]") if text.startswith("[") else (0, "")

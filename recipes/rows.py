@@ -73,7 +73,7 @@ class Rows:
                 content = row.content
             self.head.append(row)
             digest.update(content)
-            self.size_bytes += len(content)
+            self.size_bytes += len(content) + len(str(row.tools or ""))
             if self.size_bytes > MEMORY_BYTES:
                 self.is_streamed = True
                 break
