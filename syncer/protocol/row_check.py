@@ -85,6 +85,6 @@ def _compare(one: RowSample, other: RowSample) -> tuple[list[str], list[str]]:
         pairs = [(a, b) for a, b in zip(values, columns.get(name, ()), strict=False) if a is not None and b is not None]
         if sum(abs(a - b) > TOLERANCE for a, b in pairs) >= MIN_ROWS:
             differing.append(name)
-        elif len({a for a, _ in pairs}) > 1:
+        elif len({a for a, _ in pairs}) > 1 and name.startswith("row"):  # equal indices of a subset prove nothing
             matching.append(name)
     return differing, matching
