@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ..common.config import OUT_OF_TIME
+from ..common.model_warnings import MODEL_WARNINGS
 from ..common.printable import first_names, printable
 from ..common.run.metrics import LearnerMetrics, RunMetrics
-from ..common.run.model_warnings import MODEL_WARNINGS
 from ..common.units import rounded_time
 from ..syncer.status.advice import advise
 

@@ -13,7 +13,7 @@ from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MA
 from ..epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Range, RowLease
 from ..errors import Malformed
 from ..hardware import ALL_CORES, Hardware
-from ..run.model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
+from ..model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..tensors.fragments import Provenance
 
 PROTOCOL = 22

@@ -20,9 +20,9 @@ from redis import WatchError
 from structlog.typing import FilteringBoundLogger
 
 from ..errors import SettingError
+from ..model_warnings import MODEL_WARNINGS
 from ..redaction import redact_url
 from ..run.metrics import WARNING_PREFIX
-from ..run.model_warnings import MODEL_WARNINGS
 from .client import FAILURES, connect, explain, is_wrong_type
 from .keys import RedisKeys
 

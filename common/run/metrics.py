@@ -12,9 +12,9 @@ from typing import Any, Literal, NamedTuple
 
 from typing_extensions import Self
 
+from ..model_warnings import MODEL_WARNINGS
 from ..net.messages import MAX_METRIC_NAMES
 from .evaluation import is_evaluation_loss
-from .model_warnings import MODEL_WARNINGS
 
 WHILE_UP = {"while_up": True}
 """Marks a metric that matters only while the run is up: Redis has it, summary.json does not."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ...common.log import get_logger
+from ...common.model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ...common.printable import printable
 from ...common.redaction import redact
-from ...common.run.model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..state.logged_metrics import PendingMetrics
 
 log = get_logger("learner")

@@ -46,7 +46,8 @@ def test_only_the_linters_have_upper_bounds() -> None:
 def test_the_huggingface_extra_accepts_the_versions_that_llama_factory_installs() -> None:
     installed = {"datasets": "4.0.0", "huggingface-hub": "1.33.0", "peft": "0.18.1", "transformers": "5.6.0"}
     for declared in map(Requirement, PROJECT["optional-dependencies"]["huggingface"]):
-        if declared.name != "socksio":  # which LLaMA-Factory does not install
+        # LLaMA-Factory does not install socksio. The other two are security floors, which apply in any case.
+        if declared.name not in ("socksio", "jinja2", "pyarrow"):
             assert installed[declared.name] in declared.specifier, declared
 
 
