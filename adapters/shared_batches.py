@@ -1,7 +1,7 @@
 """Divides the batches of any sampler among the learners: packed, grouped by length, weighted, or the script's own.
 
 All learners list an epoch's batches with the same seed. The run assigns them positions, one for each row of the epoch,
-and whoever holds the first position of a batch trains on the whole batch. For example, with 10 rows in 4 batches, the
+and the learner with a batch's first position trains on the whole batch. For example, with 10 rows in 4 batches, the
 batches start at the positions 0, 3, 5 and 8, whichever rows they contain. The holder of 4 to 9 gets the last two.
 """
 

@@ -377,7 +377,7 @@ class SyncerCore:
             raise Malformed("names", f"it already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
 
     def _check_rows(self, member: Member, sample: RowSample) -> None:
-        """Warn if a learner's rows differ from the run's, and refuse whoever would certainly harm the model."""
+        """Warn if a learner's rows differ from the run's, and refuse learners that would certainly harm the model."""
         rounds = self.rounds
         difference = self._row_check.check(member, sample, rounds.members, shares_epochs=rounds.shared is not None)
         if difference is None:

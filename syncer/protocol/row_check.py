@@ -83,8 +83,10 @@ def _compare(one: RowSample, other: RowSample) -> tuple[list[str], list[str]]:
     differing, matching, columns = [], [], dict(other.columns)
     for name, values in dict(one.columns).items():
         pairs = [(a, b) for a, b in zip(values, columns.get(name, ()), strict=False) if a is not None and b is not None]
+        varies_by_row = len({a for a, _ in pairs}) > 1
+        is_row_content = name.startswith("row")  # not a Subset's indices, which can be equal for different rows
         if sum(abs(a - b) > TOLERANCE for a, b in pairs) >= MIN_ROWS:
             differing.append(name)
-        elif len({a for a, _ in pairs}) > 1 and name.startswith("row"):  # equal indices of a subset prove nothing
+        elif varies_by_row and is_row_content:
             matching.append(name)
     return differing, matching

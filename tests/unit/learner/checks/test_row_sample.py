@@ -39,7 +39,7 @@ def table(row: Callable[[int], Any]) -> list[Any]:
 
 
 def split(dataset: Any, seed: int) -> Any:
-    """Return a random part that can be told from another only by its rows, unlike a Subset."""
+    """Return a random permutation of the rows that, unlike a Subset, does not expose its indices."""
     indices = random.Random(seed).sample(range(ROWS), ROWS)
     return (Computed if isinstance(dataset, Computed) else table)(lambda index: dataset[indices[index]])
 
