@@ -25,6 +25,7 @@ KEYS = {
     "tokens_pending",
     "tokens_lost",
     "faults",
+    "warnings",
     "uptime",
     "merge_participation",
     "goodput",
