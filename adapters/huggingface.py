@@ -26,9 +26,9 @@ from ..common.process import outcome
 from ..learner.arguments import launcher_options
 from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
-from .batches import count_rows, count_tokens, is_stream, reseed_order, reseed_process, reseed_workers
+from .batches import count_rows, count_tokens, is_stream, reseed_order, reseed_process, reseed_workers, samplers_of
 from .run_epochs import RunEpochs
-from .training import Training, copy_number, require_names, unsupported, with_outside_parameters, wrap
+from .training import Training, can_share_rows, copy_number, require_names, unsupported, with_outside_parameters, wrap
 
 if find_spec("transformers") is None:
     raise MissingLibrary.of(__name__, "transformers[torch]>=5.6", extra="huggingface")
@@ -76,6 +76,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._loss_steps = 0
         """The number of optimizer steps in `_loss_sum`, the loss that has not been reported yet."""
         self._epoch_began_at = self._resumed_step = 0
+        self._batch_index: int | None = None
+        """If the learners divide the batch: the index of the next micro-batch in the Trainer's epoch."""
+        self._epoch_batches = self._script_accumulation = 0
         self._epochs: RunEpochs | None = None
         """Set if the run assigns the rows. Epochs and intervals then follow the run instead of this learner."""
         self.is_training = False
@@ -140,6 +143,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "steps": state.max_steps,
             "epochs": args.num_train_epochs if _is_given_in_epochs(args, steps_per_epoch) else None,
             "steps_per_epoch": steps_per_epoch,
+            "accumulation_steps": _divisible_accumulation(trainer, train_dataloader),
+            "share_steps": can_share_rows(train_dataloader),
             "dataset_size": count_rows([train_dataloader]),
             "loss_should_fall": _loss_should_fall(trainer),
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
@@ -149,6 +154,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._training = training
         self.session, self._resumed_step = training.session, state.global_step
         self._loss_sum, self._loss_steps = None, 0
+        self._batch_index, self._script_accumulation = None, args.gradient_accumulation_steps
+        training.cleanup.callback(setattr, args, "gradient_accumulation_steps", self._script_accumulation)
         training.follow(trainer.lr_scheduler)
         training.report_copies(handler.callbacks)
 
@@ -192,6 +199,10 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         if state.global_step == self._resumed_step + 2:  # by now, the loop has completed one iteration
             self._check_wrappers()
+        if self._batch_index is not None:
+            args.gradient_accumulation_steps = self._script_accumulation  # checkpoints store the arguments
+            self._batch_index += len(self._batches)
+            control.should_epoch_stop |= self._batch_index >= self._epoch_batches
         loss = None
         self._loss_steps += 1
         if self._loss_steps >= min(state.logging_steps or LOSS_STEPS, LOSS_STEPS):
@@ -313,12 +324,15 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     def _run_epochs(self, run_epoch: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
         """Run epochs until the run ends; a fast learner needs more than the Trainer has planned."""
         trainer = self._trainer
-        if not has_length(arguments["train_dataloader"]):  # or a stream would start over after max_steps
+        divides_batch, self._epoch_batches = self._training.divides_batch, arguments["steps_in_epoch"]
+        # Otherwise, the loader would start over after the planned steps, although it has batches left.
+        if divides_batch or not has_length(arguments["train_dataloader"]):
             arguments["num_update_steps_per_epoch"] = sys.maxsize
-        if self._epochs is not None:  # a resumed Trainer skips no batches
+        if divides_batch or self._epochs is not None:  # a resumed Trainer skips no batches
             arguments["steps_trained_in_current_epoch"] = 0
         try:
             while self._training.active:
+                self._batch_index = 0 if divides_batch else None
                 run_epoch(epoch=epoch, **arguments)
                 if trainer.control.should_training_stop:
                     break
@@ -351,10 +365,17 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if self._trainer.state.global_step == self._resumed_step > 0:
             reseed_process(self.session.data_seed)
 
-    def _fetch(self, get_batch_samples: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _fetch(
+        self, get_batch_samples: Callable[..., Any], epoch_iterator: Any, num_batches: int, *args: Any, **kwargs: Any
+    ) -> Any:
         self._reseed_if_resumed()
+        if self._batch_index is not None:
+            # The Trainer steps at multiples of this argument, and some subclasses divide their loss by it.
+            num_batches = self.session.accumulation_steps(self._batch_index)
+            self._trainer.args.gradient_accumulation_steps = num_batches
+            num_batches = min(num_batches, self._epoch_batches - self._batch_index)
         try:
-            self._batches, items = get_batch_samples(*args, **kwargs)
+            self._batches, items = get_batch_samples(epoch_iterator, num_batches, *args, **kwargs)
         except ValueError:  # accelerate rejects an empty epoch, as that of a stream that cannot be read twice
             has_run_out = getattr(self._trainer.callback_handler.train_dataloader, "_stop_iteration", False)
             if not (has_run_out and self.session.local_steps):
@@ -419,6 +440,16 @@ def _is_given_in_epochs(args: TrainingArguments, steps_per_epoch: int | None) ->
         return False
     epochs = args.num_train_epochs
     return math.isclose(args.max_steps, epochs * steps_per_epoch, rel_tol=0.05, abs_tol=epochs)
+
+
+def _divisible_accumulation(trainer: Any, loader: Any) -> int:
+    """Return the Trainer's gradient accumulation if it may change during training, and otherwise 1."""
+    # GRPO and its relatives generate for several micro-batches at once, and index the result by the accumulation.
+    generates = hasattr(trainer, "reward_funcs") or any(hasattr(each, "repeat_count") for each in samplers_of(loader))
+    balances_steps = getattr(trainer.args, "train_sampling_strategy", None) == "batch_rebalance"
+    has_own_divisor = trainer.is_deepspeed_enabled or trainer.accelerator.gradient_accumulation_steps > 1
+    is_fixed = generates or balances_steps or has_own_divisor or not has_length(loader)
+    return 1 if is_fixed else int(trainer.args.gradient_accumulation_steps)
 
 
 def _loss_should_fall(trainer: Any) -> bool | None:

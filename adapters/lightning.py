@@ -6,8 +6,8 @@ import math
 import signal
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -22,7 +22,7 @@ from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, reseed_order, reseed_workers
 from .run_epochs import RunEpochs
-from .training import Training, copy_number, require_names, unsupported, with_outside_parameters
+from .training import Training, can_share_rows, copy_number, require_names, unsupported, with_outside_parameters
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -86,6 +86,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         """Undoes the patches that let fit() resume from a checkpoint beyond its limits, once training begins."""
         self._is_validating = self._epoch_is_empty = False
         self._pending, self._steps = PendingTokens([]), 0
+        self._script_accumulation = 1
         self._epochs: RunEpochs | None = None
         """Set if the run assigns the rows. Epochs and validation then follow the run instead of this learner."""
         self._loaders: Any = None
@@ -120,6 +121,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         options = _length(trainer, epoch_steps) | {"leave_on_sigterm": handles_sigterm}
         loaders = trainer.fit_loop._combined_loader.flattened  # noqa: SLF001
         options["dataset_size"] = count_rows(loaders)
+        options["accumulation_steps"] = _divisible_accumulation(trainer)
+        options["share_steps"] = _reads_one_loader(trainer) and can_share_rows(loaders[0])
         options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
         self._training = training = Training(model, trainer.optimizers, trainer.global_step, options)
@@ -127,6 +130,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
         self._epoch_is_empty = False
         training.cleanup.callback(self._limits.restore)
+        self._script_accumulation = trainer.accumulate_grad_batches
+        training.cleanup.callback(setattr, trainer, "accumulate_grad_batches", self._script_accumulation)
         for each in trainer.lr_scheduler_configs:
             period = each.frequency * (1 if each.interval == "step" else epoch_steps)
             training.follow(each.scheduler, period if pl_module.automatic_optimization else math.inf)
@@ -149,6 +154,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         self._epoch_is_empty = False
         self._limits.restore()
+        if self._training.divides_batch:
+            trainer.accumulate_grad_batches = self._training.session.accumulation_steps(batch_idx)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
@@ -159,7 +166,10 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._training.count_batches(1)
         if trainer.global_step != self._steps:
             self._steps = trainer.global_step
-            self._training.step(self._pending.take(), loss, batch)
+            if loss is not None:  # Lightning has divided it, by a number that differs between steps and learners
+                loss = loss * trainer.accumulate_grad_batches
+            with self._undivided(trainer):
+                self._training.step(self._pending.take(), loss, batch)
             self._log_run_metrics(trainer)
             if self._epochs is not None and self._training.may_end_epoch and self._epochs.is_epoch_over:
                 trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
@@ -187,7 +197,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._training.log(trainer._logger_connector.metrics["callback"])  # noqa: SLF001
         if self._is_validating:
             self._limits.restore()
-            self._training.set_rates()
+            with self._undivided(trainer):
+                self._training.set_rates()
             self._continue_or_stop(trainer)
         self._is_validating = False
 
@@ -229,6 +240,15 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         self._leave(None)
+
+    @contextmanager
+    def _undivided(self, trainer: Trainer) -> Iterator[None]:
+        """Temporarily restore the script's accumulation, for schedules that read `estimated_stepping_batches`."""
+        current = trainer.accumulate_grad_batches
+        if self._training.divides_batch:
+            trainer.accumulate_grad_batches = self._script_accumulation
+        yield
+        trainer.accumulate_grad_batches = current
 
     def _log_run_metrics(self, trainer: Trainer) -> None:
         """Send the run's metrics to the loggers when they are due. LightningModule.log() would copy them to the GPU."""
@@ -275,8 +295,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         loaders, training = self._loaders.flattened, self._training
         for loader in loaders:
             reseed_workers(loader, seed)
-        if len(loaders) == 1 and _reads_whole_loader(trainer, loaders[0]) and training.share_rows(loaders[0]):
-            epoch_steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+        if _reads_one_loader(trainer) and training.share_rows(loaders[0]):
+            epoch_steps = math.ceil(trainer.num_training_batches / self._script_accumulation)
             self._epochs = self._epochs or RunEpochs(training.session, training.script_steps, epoch_steps)
             return True
         self._epochs = None
@@ -293,7 +313,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
         def validations_by(step: int) -> int:
             epoch, steps = divmod(step, epochs.steps_per_epoch)
-            batches = steps * trainer.accumulate_grad_batches
+            batches = steps * self._script_accumulation
             if trainer.check_val_every_n_epoch is None:
                 return int((epoch * epoch_batches + batches) // interval)
             return int(epoch * (epoch_batches // interval) + batches // interval)
@@ -403,10 +423,17 @@ def _has_fresh_workers(loader: Any, trainer: Trainer) -> bool:
     return bool(getattr(loader, "num_workers", 0)) and not has_restored_position
 
 
-def _reads_whole_loader(trainer: Trainer, loader: Any) -> bool:
-    """Whether an epoch has all batches of the loader, which limit_train_batches may prevent."""
+def _divisible_accumulation(trainer: Trainer) -> int:
+    """Return the Trainer's gradient accumulation, or 1 if something else controls it."""
+    is_fixed = trainer.strategy.handles_gradient_accumulation or _callbacks(trainer, "GradientAccumulationScheduler")
+    return 1 if is_fixed else int(trainer.accumulate_grad_batches)
+
+
+def _reads_one_loader(trainer: Trainer) -> bool:
+    """Whether an epoch has all batches of a single loader, which limit_train_batches may prevent."""
+    loader, *others = trainer.fit_loop._combined_loader.flattened  # noqa: SLF001
     has_length = count_rows([loader]) is not None and math.isfinite(trainer.num_training_batches)
-    return has_length and trainer.num_training_batches == len(loader)
+    return has_length and not others and trainer.num_training_batches == len(loader)
 
 
 def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:

@@ -98,6 +98,7 @@ class Training:
         self._model, options = model, options | launcher_options()
         self._stops_run: bool = options.pop("stop_run")
         self._may_share_rows: bool = options.pop("share_rows") and options.get("shared_data", True)
+        options["share_steps"] &= self._may_share_rows
         self._shared_batches: SharedBatches | None = None
         self._copy = copy_number()
         check_first_training(options["address"])
@@ -130,6 +131,11 @@ class Training:
     def active(self) -> bool:
         """Whether this learner is still training in the run."""
         return not (self._left or self.session.finished)
+
+    @property
+    def divides_batch(self) -> bool:
+        """Whether the trainer must take its gradient accumulation from the session."""
+        return self.session._link.mailbox.rows.divides_batch  # noqa: SLF001
 
     def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
         """Until close(), call `wrapper(original, ...)` in place of one object's method."""
@@ -320,6 +326,13 @@ class Training:
         return [sample_of(each.detach(), 16).cpu() for each in self._model.parameters() if each.requires_grad]
 
 
+def can_share_rows(loader: Any) -> bool:
+    """Whether the run can probably assign the rows of this loader, as far as that is known before joining."""
+    base = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
+    world_size = distributed.get_world_size() if distributed.is_initialized() else 1
+    return bool(count_rows([loader])) and (plain_batch_sampler(loader, world_size) is not None or _can_list(base))
+
+
 def _can_list(loader: Any) -> bool:
     """Whether a loader yields just its sampler's batches, in order, and an epoch of them fits in memory."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
@@ -341,11 +354,11 @@ _FOR_TRAINERS = {
     ),
     "rows_miscounted": (
         "the Trainer draws a very different number of rows per step than its batch size implies, so the run's length "
-        "and its passes are wrong; give the length in steps instead of epochs"
+        "and its passes are wrong; give the run its length with --steps"
     ),
     "lr_not_scaled": (
         "each learner takes only part of the script's steps, so its learning rate schedule is cut off before it has "
-        "decayed; use a schedule that depends only on the step, or give the length in steps instead of epochs"
+        "decayed; use a schedule that depends only on the step, or give the run its length with --steps"
     ),
     "rate_is_local": (
         "this learner joined in mid-run, but its learning rate schedule counts its own steps, so it does not match "

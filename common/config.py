@@ -32,6 +32,7 @@ MAX_FRAGMENTS = 16_384
 """Maximum number of fragments in a plan. A learner's heartbeat takes 35 bytes for each, and must fit in a message."""
 MAX_STEPS = 2**40
 MAX_EPOCHS = 10_000
+MAX_ACCUMULATION_STEPS = 2**32
 MAX_TIME_SECONDS = 10**9
 OUT_OF_TIME = "--max-time was reached"
 """The reason that is reported in `ended_early` when a run reaches its time limit."""
@@ -45,6 +46,12 @@ USUAL_SYNC_EVERY = 24
 SHORT_RUN_CYCLES, SHORT_RUN_SYNC_EVERY = 40, 12
 """A short adaptive run lowers its sync interval so that every fragment is merged SHORT_RUN_CYCLES times, but not below
 SHORT_RUN_SYNC_EVERY steps, because each merge delays or loses some work."""
+FAST_LINK_CYCLES, FAST_LINK_SYNC_EVERY = 25, 4
+"""A run that still has fewer than FAST_LINK_CYCLES cycles goes down to FAST_LINK_SYNC_EVERY steps, once the links
+and the syncer have been measured and allow it. The number of cycles bounds the traffic, since links may be metered."""
+SHORT_JOB_STEPS = 500
+"""Learners divide the batch of a job with up to this many steps, and the steps of a longer one. Dividing the batch
+improved jobs of 60 to 400 steps, but harmed two of 768 steps with small batches."""
 SHORTEST_SYNC_EVERY, SHORTEST_FRAGMENTS = 3, 12
 """With --sync-every shortest, the sync interval is at least SHORTEST_SYNC_EVERY steps: a learner needs one each to send
 a delta, apply the merge and do new work. The model has SHORTEST_FRAGMENTS fragments by default, because more would cost
@@ -101,7 +108,7 @@ AdoptName = Literal["overwrite", "rebase", "hybrid"]
 HYBRID_STEPS = 4
 """With --adopt hybrid, a learner keeps up to this many steps taken since its delta, on top of the merged fragment. With
 more, all are overwritten. Keeping them lowered the loss after one step, and raised it after 16."""
-Compensation = Literal["passes", "lr", "off"]
+Compensation = Literal["batch", "passes", "off"]
 InnerOptimizerName = Literal["adamw", "muon"]
 PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
 ALL_LEARNERS = -1
@@ -273,7 +280,7 @@ class RunSettings(Settings):
     gamma: float = setting(0.8, above=0, below=1)
     """Fraction of the slack that the grace window may use (arXiv 2604.21428, equation 3): above 0, below 1."""
     sync_every: int = setting(ADAPTIVE, at_least=SHORTEST, at_most=MAX_SYNC_EVERY)
-    """Global steps between two merges of the same fragment (H). adaptive: 24, as few as 12 in a short run, and more
+    """Global steps between two merges of the same fragment (H). adaptive: 24, as few as 4 in a short run, and more
     while the links or the syncer need it. shortest: also as few as 3 if they allow it, for up to 8 times the traffic.
     A number fixes H."""
     fragments: int = setting(0, at_least=0, at_most=MAX_FRAGMENTS)
@@ -311,10 +318,10 @@ class RunSettings(Settings):
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
     overwrite."""
-    compensation: Compensation = "passes"
-    """How learners that share epochs make up for the steps that each of them no longer takes. passes: hold the peak
-    learning rate for longer, and train extra passes (none with two learners, 59% more with four). lr: hold the peak and
-    raise it (by 23% and 52%), which is faster but can harm the model. off: keep the script's epochs and schedule."""
+    compensation: Compensation = "batch"
+    """How learners that share a job reach the model of one machine. passes: divide the steps, hold the peak learning
+    rate for longer, and train extra passes (none with two learners, 59% more with four). batch: the same, but a job of
+    up to 500 steps first divides its gradient accumulation. off: keep the script's batch, passes and schedule."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""
@@ -340,14 +347,17 @@ class RunSettings(Settings):
     def min_sync_every(self) -> int:
         """The shortest sync interval (H) that the run may use."""
         if self.sync_every == ADAPTIVE:
-            for_enough_cycles = (self.steps - self.start_step) // SHORT_RUN_CYCLES
-            return min(USUAL_SYNC_EVERY, max(SHORT_RUN_SYNC_EVERY, for_enough_cycles))
+            for_enough_cycles = (self.steps - self.start_step) // FAST_LINK_CYCLES
+            return min(self.initial_sync_every, max(FAST_LINK_SYNC_EVERY, for_enough_cycles))
         return SHORTEST_SYNC_EVERY if self.sync_every == SHORTEST else self.sync_every
 
     @property
     def initial_sync_every(self) -> int:
         """The sync interval (H) that applies until the links have been measured."""
-        return USUAL_SYNC_EVERY if self.sync_every == SHORTEST else self.min_sync_every
+        if self.sync_every == ADAPTIVE:
+            for_enough_cycles = (self.steps - self.start_step) // SHORT_RUN_CYCLES
+            return min(USUAL_SYNC_EVERY, max(SHORT_RUN_SYNC_EVERY, for_enough_cycles))
+        return USUAL_SYNC_EVERY if self.sync_every == SHORTEST else self.sync_every
 
     @property
     def default_fragments(self) -> int:
@@ -388,11 +398,18 @@ class ScriptLength(NamedTuple):
     shared_data: bool = True
     dataset_size: int = 0
     loss_should_fall: bool | None = None
+    accumulation_steps: int = 1
+    """Micro-batches per optimizer step, if the script can take fewer on request; otherwise 1."""
+    share_steps: bool = False
+    """Whether a length in steps stands for an amount of data, as a Trainer's `max_steps` does."""
 
     @property
     def is_shared(self) -> bool:
         """Whether the length is a known amount of work that the learners can share (common/epochs.py)."""
-        return self.in_epochs and self.shared_data and self.steps * self.epochs_per_step > 0
+        # The learners keep all steps of a short job that is given in steps, so only a smaller batch ends it sooner.
+        can_end_sooner = self.steps > SHORT_JOB_STEPS or self.accumulation_steps > 1
+        is_amount_of_data = self.in_epochs or (self.share_steps and can_end_sooner)
+        return is_amount_of_data and self.shared_data and self.steps * self.epochs_per_step > 0
 
     def passes_per_step(self, learners: int) -> float:
         return self.epochs_per_step * (learners if self.shared_data else 1)

@@ -3,6 +3,11 @@
 The rows of all epochs are numbered consecutively. With 1,000 rows, *position* 2,005 is the sixth row in the shuffled
 order of the third epoch. The syncer leases ranges of positions to the learners (syncer/rounds/shared_epochs.py), which
 report the ranges that they have trained on (learner/state/row_queue.py).
+
+Each of M learners trains on 1 / M of the rows, in smaller steps or in fewer. A short job divides its gradient
+accumulation first, which keeps the script's global batch and schedule. The factor that is left is the *step divisor*,
+for which extra passes and a later decay (learner/lr_scaling.py) compensate. For example, eight learners divide an
+accumulation of 2 by two, and have a step divisor of four.
 """
 
 from __future__ import annotations
@@ -11,7 +16,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from .config import MAX_DATASET_SIZE, Compensation, ScriptLength
+from .config import MAX_DATASET_SIZE, SHORT_JOB_STEPS, Compensation, ScriptLength
 
 Range = tuple[int, int]
 """A half-open range [start, stop) of positions in the sequence of all epochs' rows."""
@@ -20,25 +25,17 @@ LEASED_RANGES, REPORTED_RANGES = 8, 32
 the last REPORTED_RANGES ranges that it has trained on."""
 NOMINAL_BATCH = 1024
 """The batch size that is assumed, to measure progress, if a script does not declare its number of rows."""
-FREE_SPEEDUP, STRETCH_EXPONENT = 2, 2 / 3
-"""Learners that together are `speedup` times as fast as the fastest one multiply the script's epochs by (speedup /
-FREE_SPEEDUP) ** STRETCH_EXPONENT. Up to FREE_SPEEDUP they add none, because holding the peak learning rate is enough.
-The exponent is below 1, so that every added learner still shortens the run."""
+FREE_DIVISOR, STRETCH_EXPONENT = 2, 2 / 3
+"""The script's epochs are multiplied by (step divisor / FREE_DIVISOR) ** STRETCH_EXPONENT. Up to FREE_DIVISOR, none are
+added, because holding the peak learning rate is enough. The exponent is below 1, so that every added learner still
+shortens the run."""
 MAX_LEARNERS = 8
 """Cap on the number of learners for which --compensation adds passes or scales the learning rate."""
-SHORT_JOB_STEPS = 100
-"""Jobs with up to this many steps per learner get a warning, because some have ended worse than on one machine."""
-
-
-def stretch_for(speedup: float, compensation: Compensation) -> float:
-    """Return the factor by which to extend the epochs, if the learners together are `speedup` times the fastest one.
-
-    >>> [round(stretch_for(learners, "passes"), 2) for learners in (1, 2, 3, 4, 8, 16)]
-    [1.0, 1.0, 1.31, 1.59, 2.52, 2.52]
-    """
-    if compensation != "passes" or speedup <= FREE_SPEEDUP:
-        return 1.0
-    return math.pow(min(speedup, MAX_LEARNERS) / FREE_SPEEDUP, STRETCH_EXPONENT)
+FEW_STEPS, FEW_CYCLES = 100, 5
+"""A job that is divided down to FEW_STEPS steps per learner, or has fewer than FEW_CYCLES cycles, gets a warning. Such
+jobs have ended worse than on one machine."""
+MOST_STEPS = 0.85
+"""A learner that takes this fraction of its script's steps gets no warning about having too few."""
 
 
 class Job(NamedTuple):
@@ -50,20 +47,30 @@ class Job(NamedTuple):
     total: int
     """Number of rows (positions) in all epochs together."""
     steps: int
-    """Optimizer steps of all learners together, at the first learner's batch size."""
+    """Optimizer steps of the first learner's script when it runs alone."""
+    accumulation_steps: int = 1
+    """The micro-batches per step that the learners divide among themselves; 1 if each keeps its whole batch."""
+    keeps_steps: bool = False
+    """Whether the learners take `steps` steps however many they are, on more rows if necessary."""
 
     @classmethod
-    def of(cls, length: ScriptLength) -> Job:
-        """Compute the total rows and steps to share, for a script whose length is given in epochs."""
-        epochs = length.steps * length.epochs_per_step
-        total = round_up(epochs * length.dataset_size)
-        if length.steps <= total <= MAX_DATASET_SIZE:
-            return cls(length.dataset_size, epochs, total, length.steps)
-        # The size is unknown, or is in a unit such as gigabytes.
-        return cls(0, epochs, NOMINAL_BATCH * length.steps, length.steps)
+    def of(cls, length: ScriptLength, compensation: Compensation) -> Job | None:
+        """Return the job that learners with this script share, or None if each takes all of its steps in full."""
+        is_short = length.steps <= SHORT_JOB_STEPS
+        if compensation != "batch" or not is_short:
+            length = length._replace(accumulation_steps=1)
+        if compensation == "off":
+            length = length._replace(share_steps=False)
+        if not length.is_shared:
+            return None
+        rows, epochs = length.dataset_size, length.steps * length.epochs_per_step
+        total = round_up(epochs * rows)
+        if not length.steps <= total <= MAX_DATASET_SIZE:  # the size is unknown, or is in a unit such as gigabytes
+            rows, total = 0, NOMINAL_BATCH * length.steps
+        return cls(rows, epochs, total, length.steps, length.accumulation_steps, is_short and not length.in_epochs)
 
     def batch(self, epochs_per_step: float) -> float:
-        """Return the mean rows per step of a learner, or of the first learner if `epochs_per_step` is 0 (unknown)."""
+        """Return the mean rows in a script's whole batch, or in the first learner's if `epochs_per_step` is 0."""
         batch = self.total * epochs_per_step / self.epochs if epochs_per_step else self.total / self.steps
         return min(max(batch, 1.0), self.total)
 
@@ -71,26 +78,50 @@ class Job(NamedTuple):
         """Convert a number of trained rows (`positions`) into completed optimizer steps of the job."""
         return positions * self.steps // self.total
 
+    def stretch(self, step_divisor: float, compensation: Compensation) -> float:
+        """Return the factor by which to extend the epochs, if the steps would otherwise be divided by `step_divisor`.
+
+        >>> [round(Job(800, 1.0, 800, 100).stretch(divisor, "passes"), 2) for divisor in (1, 2, 3, 4, 8, 16)]
+        [1.0, 1.0, 1.31, 1.59, 2.52, 2.52]
+        """
+        if self.keeps_steps:
+            return max(1.0, step_divisor)
+        if compensation == "off" or step_divisor <= FREE_DIVISOR:
+            return 1.0
+        return math.pow(min(step_divisor, MAX_LEARNERS) / FREE_DIVISOR, STRETCH_EXPONENT)
+
+    def step_divisor(self, starters: int) -> float:
+        """Return the global batch of `starters` equally fast learners, as a multiple of the script's batch."""
+        return max(1.0, starters / self.accumulation_steps)
+
     def global_steps(self, starters: int, compensation: Compensation) -> int:
         """Return the run's length in global steps, if `starters` equally fast learners share the job."""
-        return math.ceil(self.steps * stretch_for(starters, compensation) / starters)
+        divisor = self.step_divisor(starters)
+        return round_up(self.steps * self.stretch(divisor, compensation) / divisor)
 
     def describe(self, starters: int, compensation: Compensation) -> str:
         """Describe the run's length for the user, if `starters` learners share these epochs."""
         work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({self.steps} steps)"
-        steps, stretch = self.global_steps(starters, compensation), stretch_for(starters, compensation)
+        steps = self.global_steps(starters, compensation)
+        stretch = self.stretch(self.step_divisor(starters), compensation)
+        divides_batch = self.accumulation_steps > 1
         if starters == 1:
             text = f"the run has {work}, which any learners that join will share"
         else:
             text = f"{starters} learners share {work}, about {steps} steps each"
-        if compensation != "off":
+        if divides_batch:
+            text += (
+                f"; they divide each step's batch by their speeds, into at most {self.accumulation_steps} parts "
+                "(--compensation passes prevents that)"
+            )
+        if self.keeps_steps:
+            return f"{text}; more than {self.accumulation_steps} learners train on more data, but end no sooner"
+        if compensation != "off" and (steps < self.steps or not divides_batch):
             text += "; to make up for the fewer steps, the learning rate then decays later"
-            if compensation == "lr":
-                text += " and rises higher"
-            elif stretch > 1:
+            if stretch > 1:
                 text += f", and they make up to {stretch * self.epochs:.3g} passes over the data"
             text += " (--compensation off prevents that)"
-        if starters > 1 and steps <= SHORT_JOB_STEPS:
+        if steps < self.steps and steps <= FEW_STEPS:
             text += "; a job this short has few merges and can end worse than on one machine, so train more epochs"
         return text
 
@@ -102,7 +133,7 @@ class JobState(NamedTuple):
     """Progress in rows, out of `Job.total`. If the epochs are extended 1.5 times (`stretch`), 3 rows count as 2."""
     unleased: int
     learners: float
-    """The effective number of learners for which the learning rate is scaled; 1 with --compensation off."""
+    """The effective number of learners for which the learning rate is scaled; 1 if they keep the script's steps."""
     stretch: float
     """The factor by which --compensation currently extends the script's epochs: at 1.5, two epochs become three."""
 
@@ -115,6 +146,8 @@ class RowLease(NamedTuple):
     speedup: float
     """The rows per second of all learners together, divided by those of this learner."""
     ranges: tuple[Range, ...]
+    share: float = 1.0
+    """This learner's part of the global batch. Unlike `speedup`, it allows for learners that are not timed yet."""
 
 
 def round_up(value: float) -> int:

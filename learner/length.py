@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 import os
 import zlib
-from numbers import Real
+from numbers import Integral, Real
 
 import torch
 from torch import Tensor
 
-from ..common.config import MAX_DATASET_SIZE, MAX_STEPS, RunSettings, ScriptLength, variable
+from ..common.config import MAX_ACCUMULATION_STEPS, MAX_DATASET_SIZE, MAX_STEPS, RunSettings, ScriptLength, variable
 from ..common.durations import format_duration
 from ..common.epochs import Job, round_up
 from ..common.errors import SettingError
@@ -33,6 +33,8 @@ def script_length(
     shared_data: bool,
     dataset_size: int | None = None,
     loss_should_fall: bool | None = None,
+    accumulation_steps: int = 1,
+    share_steps: bool = False,
 ) -> ScriptLength:
     """Work out from the arguments of join() how long the script would train alone, for the syncer to size the run.
 
@@ -48,6 +50,8 @@ def script_length(
             f"dataset_size must be a number from 1 to 2^53, such as len(dataset), not {dataset_size!r}; pass None if "
             "it is unknown"
         )
+    if not (isinstance(accumulation_steps, Integral) and 1 <= accumulation_steps <= MAX_ACCUMULATION_STEPS):
+        raise SettingError(f"accumulation_steps must be a whole number from 1 to 2^32, not {accumulation_steps!r}")
     if steps:
         total = math.ceil(steps)
     elif epochs and steps_per_epoch:
@@ -67,6 +71,8 @@ def script_length(
         bool(shared_data),
         round(dataset_size or 0),
         None if loss_should_fall is None else bool(loss_should_fall),
+        int(accumulation_steps),
+        bool(share_steps),
     )
 
 

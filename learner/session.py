@@ -58,7 +58,7 @@ from .checks.training_checks import AdoptionCheck, moments_of
 from .exchange import ModelExchange
 from .length import announce_length, script_length, shares_rows
 from .local_state import LocalState
-from .lr_scaling import find_peak, lr_scale, schedule_fraction
+from .lr_scaling import find_peak, schedule_fraction
 from .mesh.join import Mesh
 from .mesh.topology import data_split, learner_group, name_in_job
 from .mesh.uneven_inputs import leave_join_blocks, on_inputs_exhausted
@@ -126,6 +126,8 @@ def join(
     steps: int | None = None,
     epochs: float | None = None,
     steps_per_epoch: float | None = None,
+    accumulation_steps: int = 1,
+    share_steps: bool = False,
     shared_data: bool = True,
     dataset_size: int | None = None,
     data_hash: str = "",
@@ -182,6 +184,10 @@ def join(
         epochs: The number of epochs in `steps`. Pass it only if the script's length is given in epochs.
         steps_per_epoch: Optimizer steps in one epoch. Used to count passes over the data, and with `epochs` in place
             of `steps`.
+        accumulation_steps: The number of micro-batches in each optimizer step when the script runs alone. Pass it only
+            if the loop takes that number from Session.accumulation_steps(), so that learners can divide them.
+        share_steps: If True, `steps` is treated like a Trainer's `max_steps`: as work that the learners share, so that
+            more of them finish sooner. Requires `steps_per_epoch`.
         shared_data: Whether all learners draw from one dataset. If True, `epochs` counts their passes together, and
             deltas are weighted by their tokens. If False, they are weighted by `dataset_size`, and the starting learner
             with the largest dataset sets the run's length.
@@ -232,7 +238,7 @@ def join(
     group = learner_group(process_group)
     if optional and not names_a_run(address):
         alone = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data, dataset_size=dataset_size)
-        return cast("Session", SoloSession(optimizer, alone.steps, data_split(model, group)))
+        return cast("Session", SoloSession(optimizer, alone.steps, data_split(model, group), accumulation_steps))
     mesh = None if group is None else Mesh(group, join_timeout_seconds)
     try:
         target = resolve_target(address, run, name, key)
@@ -249,6 +255,8 @@ def join(
             shared_data=shared_data,
             dataset_size=dataset_size,
             loss_should_fall=loss_should_fall,
+            accumulation_steps=accumulation_steps,
+            share_steps=share_steps,
         )
         patterns = local_patterns(local)
         all_entries = inventory(model, optimizer, masters, merge, patterns)
@@ -385,7 +393,8 @@ class Session:
             tape=self._tape,
             setup=Setup(settings=self.settings, task=self.task),
         )
-        link.mailbox.rows.epochs_per_step = link.me.length.epochs_per_step if link.me.length else 0.0
+        rows, length = link.mailbox.rows, link.me.length or ScriptLength()
+        rows.epochs_per_step, rows.accumulation_steps = length.epochs_per_step, length.accumulation_steps
         self._boundaries.start()
         adoption.adopted()
         self._recorder.start()
@@ -585,12 +594,35 @@ class Session:
             world_size=self.data_world_size if split_ranks else 1,
         )
 
+    def accumulation_steps(self, batch_index: int = 0) -> int:
+        """Return the number of micro-batches to accumulate in the current optimizer step. Divide the loss by it.
+
+        Learners that share a short job divide the `accumulation_steps` of join() by their speeds, so that together they
+        keep the script's batch (see docs/train/run-length.md). Otherwise, that number is returned unchanged. The result
+        stays the same until the optimizer has stepped and step() has been called, and is equal on all ranks.
+
+        Args:
+            batch_index: The index of the next micro-batch, if the loop steps whenever `(batch_index + 1) % result` is
+                0. The result then changes only at multiples of its new value, so that no step is cut short.
+
+        Examples:
+            ```python
+            for index, batch in enumerate(loader):
+                accumulation = session.accumulation_steps(index)
+                (loss_of(batch) / accumulation).backward()
+                if (index + 1) % accumulation == 0:
+                    ...  # optimizer.step(), optimizer.zero_grad() and session.step()
+            ```
+        """
+        self._guard.check("accumulation_steps()")
+        return self._link.mailbox.rows.size_step(batch_index)
+
     def learning_rate(self, schedule: Callable[[float], float]) -> float:
         """Return the learning rate for the next step. Call it for every step, even if the script decays by epochs.
 
-        The result is `schedule(progress.fraction) * ramp`, unless several learners share the run's epochs. Each of
-        them then takes fewer steps than the script would, so the rate stays at its peak for longer (see
-        docs/train/run-length.md). The run's `--compensation` option can also raise it, or leave it unchanged.
+        The result is `schedule(progress.fraction) * ramp`, unless the learners share a job and each takes fewer steps
+        than the script would. The rate then stays at its peak for longer (see docs/train/run-length.md), except with
+        `--compensation off`.
 
         Args:
             schedule: Maps the completed fraction of training, from 0 to 1, to the rate that the script uses when it
@@ -602,11 +634,11 @@ class Session:
                 group["lr"] = session.learning_rate(lambda fraction: 3e-4 * (1 - fraction))
             ```
         """
-        progress, compensation = self.progress, self.settings.compensation
-        self._recorder.scales_lr = self.shares_epochs and compensation != "off"
+        progress = self.progress
+        self._recorder.scales_lr |= progress.learners > 1
         self._sharing.rate_set_at = self.local_steps
         peak = find_peak(schedule) if progress.learners > 1 else 0.0
-        return schedule(schedule_fraction(progress, peak)) * lr_scale(progress, compensation) * self.ramp
+        return schedule(schedule_fraction(progress, peak)) * self.ramp
 
     @property
     def finished(self) -> bool:

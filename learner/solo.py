@@ -31,6 +31,7 @@ class SoloSession:
         optimizer: As for join().
         steps: The script's length, or 0 for the default length of a run.
         split: How the script's processes divide the data.
+        accumulation_steps: As for join().
     """
 
     name = run = "alone"
@@ -42,7 +43,8 @@ class SoloSession:
     ramp = 1.0
     versions: tuple[int, ...] = ()
 
-    def __init__(self, optimizer: Optimizers, steps: int, split: DataSplit) -> None:
+    def __init__(self, optimizer: Optimizers, steps: int, split: DataSplit, accumulation_steps: int) -> None:
+        self._accumulation_steps = accumulation_steps
         self.settings = RunSettings(run=self.run, steps=steps or RunSettings.steps)
         self.data_rank, self.data_world_size = split.rank, split.size
         self.local_steps = self.tokens = self._checkpoint_step = 0
@@ -75,6 +77,9 @@ class SoloSession:
     def sampler(self, dataset: Sized, *, split_ranks: bool = True) -> RunSampler:
         rank, world_size = (self.data_rank, self.data_world_size) if split_ranks else (0, 1)
         return RunSampler(len(dataset), None, run_seed=0, own_seed=self.data_seed, rank=rank, world_size=world_size)
+
+    def accumulation_steps(self, batch_index: int = 0) -> int:  # noqa: ARG002
+        return self._accumulation_steps
 
     def learning_rate(self, schedule: Callable[[float], float]) -> float:
         return schedule(self.progress.fraction)

@@ -35,7 +35,7 @@ class StepRecorder:
         self.has_data = True
         """False once the script has called finish()."""
         self.scales_lr = False
-        """Whether the script calls Session.learning_rate() in a run that adapts the rate to shared epochs."""
+        """Whether Session.learning_rate() has adapted the script's schedule to several learners."""
         self._batches: tuple[int, ...] = ()
         """Checksums of the first batches, with which the syncer detects learners that train on identical batches."""
 
@@ -52,7 +52,7 @@ class StepRecorder:
         earlier_tokens = self._counters.now.tokens + self._checks.steps.pending.count
         counted = self._checks.begin_call(token_count(tokens, earlier_tokens), now)
         is_finite = self.losses.take(loss)
-        self.timer.enter(now, stepped=counted is not None)
+        self.timer.enter(now, stepped=counted is not None, batch_share=self._link.mailbox.rows.batch_share)
         return Step(counted, is_finite)
 
     def end_call(self) -> None:

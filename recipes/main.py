@@ -10,12 +10,12 @@ import os
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils.data import BatchSampler
 
 from ..common.config import LearnerConfig, RunSettings
 from ..common.errors import Orphaned, PeerLost, RunStopped
@@ -149,7 +149,9 @@ def declared_length(settings: RunSettings, task: Task, examples: Examples | None
     """Return the arguments of join() that describe the run's length and this learner's data."""
     if examples is not None:
         steps_per_epoch = math.ceil(examples.count / task.settings.sequences_per_step)
-        return {"epochs": settings.epochs, "steps_per_epoch": steps_per_epoch, "dataset_size": examples.count}
+        length = {"epochs": settings.epochs, "steps_per_epoch": steps_per_epoch, "dataset_size": examples.count}
+        # The task forms its own micro-batches, so learners can divide a batch down to single sequences.
+        return length | {"accumulation_steps": task.settings.sequences_per_step}
     # The default text differs slightly between versions of Python. Without a size, it still counts as shared.
     return {"dataset_size": task.data.tokens if task.path is not None and task.data.tokens else None}
 
@@ -175,7 +177,7 @@ def train(
     logged_at = time.monotonic()
     # Sharing epochs shortens each learner's run, and a fixed warm-up could then take up most of it.
     warm_up = WARM_UP_STEPS if examples is None else min(WARM_UP_STEPS, max(1, WARM_UP_SHARE * session.progress.steps))
-    for batch in batches if examples is None else _assigned_batches(session, task, examples):
+    for batch in batches if examples is None else _assigned_batches(session, examples):
         fraction = session.progress.fraction if examples is None else _decayed_fraction(session)
         loss = task.inner_step(
             model, optimizers, batch, fraction=fraction, local_step=session.total_steps, warm_up_steps=warm_up
@@ -189,10 +191,12 @@ def train(
             log.info("training", step=run.step, steps=run.steps, **values, local_steps=session.local_steps)
 
 
-def _assigned_batches(session: Session, task: Task, examples: Examples) -> Iterator[Batch]:
-    epoch = BatchSampler(session.sampler(range(examples.count)), task.settings.sequences_per_step, drop_last=False)
+def _assigned_batches(session: Session, examples: Examples) -> Iterator[Batch]:
+    sampler = session.sampler(range(examples.count))
     while True:
-        yield from map(examples.batch, epoch)
+        epoch = iter(sampler)
+        while rows := list(islice(epoch, session.accumulation_steps())):
+            yield examples.batch(rows)
 
 
 def _decayed_fraction(session: Session) -> float:

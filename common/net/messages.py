@@ -9,7 +9,16 @@ from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import Any, ClassVar, NamedTuple
 
-from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MAX_SYNC_EVERY, MAX_TENSORS, NAME_PATTERN
+from ..config import (
+    CODEC_NAMES,
+    MAX_ACCUMULATION_STEPS,
+    MAX_DATASET_SIZE,
+    MAX_FRAGMENTS,
+    MAX_STEPS,
+    MAX_SYNC_EVERY,
+    MAX_TENSORS,
+    NAME_PATTERN,
+)
 from ..epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Range, RowLease
 from ..errors import Malformed
 from ..hardware import ALL_CORES, Hardware
@@ -358,11 +367,15 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     """The learner that sets the run's clock, if any: each of its optimizer steps counts as one global step."""
     job: Job | None = _f(
-        _or_none(_record(Job, _count, _real(math.ulp(0), math.inf), _whole(1), _whole(1))), default=None
+        _or_none(_record(Job, _count, _real(math.ulp(0), math.inf), _whole(1), _whole(1), _whole(1), _flag)),
+        default=None,
     )
     job_state: JobState | None = _f(_or_none(_record(JobState, _count, _count, _real(1), _real(1))), default=None)
     leases: tuple[RowLease, ...] = _f(
-        _list(_record(RowLease, _name, _incarnation, _real(1, MAX_COUNT), _list(_range, LEASED_RANGES)), 10_000),
+        _list(
+            _record(RowLease, _name, _incarnation, _real(1, MAX_COUNT), _list(_range, LEASED_RANGES), _real(0, 1)),
+            10_000,
+        ),
         default=(),
     )
     """If the learners share epochs (`job`): the dataset rows that each learner is to train on next."""
@@ -440,6 +453,8 @@ class Hello(Identified, kind="hello"):
     in_epochs: bool = _f(_flag, default=False)
     shared_data: bool = _f(_flag, default=True)
     dataset_size: int = _f(_whole(0, MAX_DATASET_SIZE), default=0)
+    accumulation_steps: int = _f(_whole(1, MAX_ACCUMULATION_STEPS), default=1)
+    share_steps: bool = _f(_flag, default=False)
     loss_should_fall: bool | None = _f(_or_none(_flag), default=None)
     """Whether a lower training loss means a better model; None if unknown. The fields from `steps` to here are those of
     `ScriptLength`."""
@@ -550,6 +565,10 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     mean_step_seconds: float = _f(_seconds, default=0.0)
     """The script's own mean time per step, including evaluations, but not the first step (`first_step_seconds`); 0 =
     not measured yet."""
+    batch_share: float = _f(_real(1 / MAX_ACCUMULATION_STEPS, 1), default=1.0)
+    """The part of the script's batch in a recent step, averaged like `step_seconds`, so that both give a speed."""
+    mean_batch_share: float = _f(_real(1 / MAX_ACCUMULATION_STEPS, 1), default=1.0)
+    """The same, averaged over all `local_steps`."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -26,6 +26,7 @@ MINILM, ROBERTA, DISTILGPT2 = (
     "FacebookAI/roberta-base",
     "distilbert/distilgpt2",
 )
+SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SECTIONS, SUMMARY_TOKENS = 32, 14
 
 
@@ -56,6 +57,16 @@ def cosine_with_warm_up(fraction: float) -> float:
     return fraction / 0.05 if fraction < 0.05 else 0.55 + 0.45 * math.cos(math.pi * (fraction - 0.05) / 0.95)
 
 
+def cosine_to_zero(fraction: float) -> float:
+    """The schedule of LLaMA-Factory's examples."""
+    return fraction / 0.1 if fraction < 0.1 else 0.5 + 0.5 * math.cos(math.pi * (fraction - 0.1) / 0.9)
+
+
+def linear_with_long_warm_up(fraction: float) -> float:
+    """The schedule of Unsloth's notebooks, which warm up for 5 of their 60 steps."""
+    return min(fraction * 12, (1 - fraction) * 12 / 11)
+
+
 @dataclass(frozen=True)
 class TrainingJob:
     """A script, as it runs on one machine."""
@@ -67,6 +78,8 @@ class TrainingJob:
     lr: float
     schedule: Callable[[float], float] = linear
     optimizer: Callable[..., torch.optim.Optimizer] = partial(torch.optim.AdamW, weight_decay=0.0, fused=True)
+    accumulation_steps: int = 1
+    """The number of micro-batches in `batch_size`."""
 
     def rate(self, fraction: float) -> float:
         return self.lr * self.schedule(fraction)
@@ -133,16 +146,21 @@ def _roberta(rows: int, _text: Path | None) -> Problem:
     return _classification(ROBERTA, model, rows, 500)
 
 
-def _distilgpt2(rows: int, _text: Path | None) -> Problem:
+def _language_model(name: str, rows: int, _text: Path | None, **lora: Any) -> Problem:
+    """Fine-tune a pretrained model with LoRA on the packages' summaries."""
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    adapter, held_out = LoraConfig(r=8, lora_alpha=16, fan_in_fan_out=True, task_type="CAUSAL_LM"), 128
-    model = get_peft_model(AutoModelForCausalLM.from_pretrained(DISTILGPT2), adapter)
+    adapter, held_out = LoraConfig(r=8, lora_alpha=16, task_type="CAUSAL_LM", **lora), 128
+    model = get_peft_model(AutoModelForCausalLM.from_pretrained(name, dtype="float32"), adapter)
     text = "".join(f"{summary} [{section}]\n" for summary, section in _packages()[:2000])
-    tokens = AutoTokenizer.from_pretrained(DISTILGPT2)(text, return_tensors="pt").input_ids[0]
+    tokens = AutoTokenizer.from_pretrained(name)(text, return_tensors="pt").input_ids[0]
     windows = tokens.unfold(0, 16, 16)[: held_out + rows]
     return _split(model, (windows[:, :-1], windows[:, 1:]), held_out)
+
+
+_distilgpt2 = partial(_language_model, DISTILGPT2, fan_in_fan_out=True)
+_smollm2 = partial(_language_model, SMOLLM2, target_modules="all-linear")
 
 
 def _gpt(rows: int, text: Path | None) -> Problem:
@@ -159,6 +177,21 @@ def _gpt(rows: int, text: Path | None) -> Problem:
     held_out = rest.unfold(0, context + 1, context)[:2000]
     windows = torch.cat([held_out, train.unfold(0, context + 1, 1)[torch.randint(len(train) - context, (rows,))]])
     return _split(GPT2LMHeadModel(config), (windows[:, :-1], windows[:, 1:]), len(held_out))
+
+
+class _Recurrent(nn.Module):
+    def __init__(self, characters: int) -> None:
+        super().__init__()
+        self.embedding, self.lstm = nn.Embedding(characters, 64), nn.LSTM(64, 128, batch_first=True)
+        self.head = nn.Linear(128, characters)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return cast("Tensor", self.head(self.lstm(self.embedding(tokens))[0]))
+
+
+def _lstm(rows: int, text: Path | None) -> Problem:
+    problem = _gpt(rows, text)
+    return problem._replace(model=_Recurrent(cast("Any", problem.model).config.vocab_size))
 
 
 def _resnet(rows: int, _text: Path | None) -> Problem:
@@ -179,6 +212,7 @@ _LORA = replace(_MINILM, problem=partial(_minilm, lora=True), lr=3e-4)
 _GPT = TrainingJob(_gpt, steps=2000, batch_size=12, lr=1e-3, schedule=cosine_with_warm_up, optimizer=_gpt_optimizer)
 _ROBERTA = TrainingJob(_roberta, steps=288, batch_size=8, lr=5e-5)
 _SGD = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4)
+_RESNET = TrainingJob(_resnet, steps=1200, batch_size=16, lr=0.1, schedule=linear_with_warm_up, optimizer=_SGD)
 JOBS = {
     "minilm": _MINILM,
     "minilm-high": replace(_MINILM, lr=4e-4),
@@ -188,7 +222,13 @@ JOBS = {
     "gpt": _GPT,
     "gpt-high": replace(_GPT, lr=6e-3),
     "distilgpt2-lora": TrainingJob(_distilgpt2, steps=384, batch_size=2, lr=2e-4),
-    "resnet": TrainingJob(_resnet, steps=1200, batch_size=16, lr=0.1, schedule=linear_with_warm_up, optimizer=_SGD),
+    "resnet": _RESNET,
     "roberta": _ROBERTA,
     "roberta-warm-up": replace(_ROBERTA, schedule=linear_with_warm_up),
+    # Like most published quick starts, these take few steps and accumulate gradients.
+    "smol-60": TrainingJob(_smollm2, 60, 8, 2e-4, linear_with_long_warm_up, accumulation_steps=4),
+    "lora-120": replace(_LORA, steps=120, batch_size=32, lr=1e-3, schedule=cosine_to_zero, accumulation_steps=8),
+    "minilm-120": replace(_MINILM, steps=120, batch_size=32, lr=1e-4, accumulation_steps=8),
+    "lstm-400": TrainingJob(_lstm, 400, 32, 3e-3, lambda _: 1.0, accumulation_steps=4),
+    "resnet-300": replace(_RESNET, steps=300, batch_size=64, accumulation_steps=4),
 }

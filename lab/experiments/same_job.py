@@ -11,6 +11,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from functools import partial
+from itertools import count, islice
 from pathlib import Path
 from random import Random
 from statistics import fmean
@@ -21,6 +22,7 @@ from decoupled_diloco.common.config import RunSettings, SyncerConfig
 from decoupled_diloco.learner.length import script_length
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
@@ -40,7 +42,7 @@ SETTINGS: Mapping[Method, Mapping[str, Any]] = {
     "default": {},
     "unscaled": {"compensation": "off", "adopt": "overwrite"},
 }
-STEP_SECONDS, STEP_JITTER = 0.5, 0.05
+MICRO_BATCH_SECONDS, STEP_JITTER = 0.5, 0.05
 EVALUATION_BATCH = 125
 
 
@@ -58,15 +60,24 @@ class Result(NamedTuple):
     """Held-out loss of the final model."""
     steps: int
     """Optimizer steps of the busiest learner."""
+    rows: float | None = None
+    """The rows of the busiest learner, as a fraction of the script's."""
+    initial_loss: float | None = None
+    """Held-out loss before training. Only the trial alone measures it."""
 
 
 def train(job: TrainingJob, trial: Trial, text: Path | None = None) -> Result:
     """Run one trial. Raises SettingError if the job's data is unavailable."""
     torch.manual_seed(trial.seed)
     problem = job.problem(job.steps * job.batch_size, text)
+    initial_loss = held_out_loss(problem) if trial.method == "alone" else None
     problem.model.train()
-    steps = _train_alone(job, problem) if trial.method == "alone" else _train_together(job, problem, trial)
-    return Result(held_out_loss(problem), steps)
+    if trial.method == "alone":
+        _train_alone(job, problem)
+        return Result(held_out_loss(problem), job.steps, 1.0, initial_loss)
+    sessions = _train_together(job, problem, trial)
+    rows = max(session.tokens for session in sessions) / len(problem.train[0])
+    return Result(held_out_loss(problem), max(session.local_steps for session in sessions), round(rows, 3))
 
 
 def held_out_loss(problem: Problem) -> float:
@@ -92,23 +103,25 @@ def train_step(problem: Problem, optimizer: torch.optim.Optimizer, rows: list[in
     return loss.item()
 
 
-def _train_alone(job: TrainingJob, problem: Problem) -> int:
+def _train_alone(job: TrainingJob, problem: Problem) -> None:
     optimizer = optimizer_for(job, problem.model)
     for step, rows in enumerate(BatchSampler(RandomSampler(problem.train[0]), job.batch_size, drop_last=False)):
         train_step(problem, optimizer, rows, job.rate(step / job.steps))
-    return job.steps
 
 
-def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> int:
+def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> list[Session]:
     """Train `problem.model` as the first learner of a run, which leaves the final weights in it."""
     dataset = problem.train[0]
 
     def script(optimizer: torch.optim.Optimizer, me: ScriptedLearner) -> None:
         session, jitter = me.session, Random(me.session.data_seed)
         sampler = RandomSampler(dataset) if trial.method == "unscaled" else session.sampler(dataset)
-        for rows in BatchSampler(sampler, job.batch_size, drop_last=False):
+        order, micro_batch = (row for _ in count() for row in sampler), job.batch_size // job.accumulation_steps
+        while True:
+            micro_batches = session.accumulation_steps()
+            rows = list(islice(order, micro_batches * micro_batch))  # one pass gives the same gradient, sooner
             loss = train_step(problem._replace(model=me.model), optimizer, rows, session.learning_rate(job.rate))
-            me.spend(STEP_SECONDS * (1 + jitter.uniform(-STEP_JITTER, STEP_JITTER)))
+            me.spend(micro_batches * MICRO_BATCH_SECONDS * (1 + jitter.uniform(-STEP_JITTER, STEP_JITTER)))
             if not session.step(tokens=len(rows), loss=loss):
                 break
         session.finish()
@@ -122,7 +135,10 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> int:
     config = SyncerConfig(settings=settings, task=None, directory=Path(), learners=trial.learners, open_length=True)
     rounds = Rounds(settings, [fragment.parameters for fragment in plan.fragments], TERM)
     network = VirtualNetwork(config, rounds, FragmentStore(initial, TERM), NetworkPath())
-    length, learners = script_length(None, 1, job.steps, shared_data=True, dataset_size=len(dataset)), []
+    length = script_length(
+        None, 1, job.steps, shared_data=True, dataset_size=len(dataset), accumulation_steps=job.accumulation_steps
+    )
+    learners = []
     for number in range(trial.learners):
         name, model = f"learner-{number + 1}", copy.deepcopy(problem.model) if number else problem.model
         incarnation, optimizer = incarnation_of(trial.seed, name, 1), optimizer_for(job, model)
@@ -130,13 +146,13 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> int:
         learners.append(ScriptedLearner(network, me, partial(script, optimizer), model, optimizer))
         network.at(0.0, learners[-1].link.start)
     network.run()
-    return max(learner.session.local_steps for learner in learners)
+    return [learner.session for learner in learners]
 
 
 def read_results(file: Path) -> dict[Trial, Result]:
     """Read a JSON Lines file in which each row has the fields of a trial and of its result."""
     rows = map(json.loads, file.read_text().splitlines())
-    return {Trial(*(row[name] for name in Trial._fields)): Result(row["loss"], row["steps"]) for row in rows}
+    return {Trial(*(row[name] for name in Trial._fields)): Result(*map(row.get, Result._fields)) for row in rows}
 
 
 def table(results: Iterable[tuple[Trial, Result]]) -> str:
@@ -153,6 +169,24 @@ def table(results: Iterable[tuple[Trial, Result]]) -> str:
         controls = losses[job, 1, "alone"], losses[job, learners, "unscaled"]
         differences = " | ".join(_difference(default, control) for control in controls)
         lines.append(f"| {job} | {learners} | {len(default)} | {fmean(default.values()):.3f} | {differences} |")
+    return "\n".join(lines)
+
+
+def improvement_table(results: Mapping[Trial, Result]) -> str:
+    """Return a Markdown table of how far the defaults lower the loss, as a share of how far the script does alone."""
+    runs: defaultdict[tuple[str, int], list[tuple[float, ...]]] = defaultdict(list)
+    for trial, result in results.items():
+        alone = results.get(trial._replace(method="alone", learners=1))
+        if trial.method == "default" and alone is not None and alone.initial_loss and result.rows:
+            runs[trial.job, trial.learners].append((alone.initial_loss, alone.loss, result.loss, result.rows))
+    lines = [
+        "| Job | Learners | Seeds | Before | Alone | Shared | Improvement | Rows of the busiest |",
+        "|---|---|---|---|---|---|---|---|",
+    ]
+    for (job, learners), seeds in sorted(runs.items()):
+        before, lone, shared, rows = map(fmean, zip(*seeds, strict=True))
+        losses = f"{before:.3f} | {lone:.3f} | {shared:.3f} | {(before - shared) / (before - lone):.1%}"
+        lines.append(f"| {job} | {learners} | {len(seeds)} | {losses} | {rows:.0%} |")
     return "\n".join(lines)
 
 

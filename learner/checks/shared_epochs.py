@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ...common.epochs import MOST_STEPS
 from ...common.log import get_logger
 from ..state.row_queue import RowQueue
 from .model_warnings import ModelWarnings
@@ -52,7 +53,8 @@ class SharingCheck:
         if not self._checks_script or is_alone or steps <= STALE_STEPS:
             return
         self._checks_script = False
-        if steps - self.rate_set_at > STALE_STEPS:
+        keeps_most_steps = rows.divides_batch and assignment.share >= MOST_STEPS * rows.batch_share
+        if steps - self.rate_set_at > STALE_STEPS and not (keeps_most_steps or assignment.job.keeps_steps):
             self._warnings.warn("lr_not_scaled", _NOT_SCALED.format(assignment.job.steps))
         if self.uses_sampler:
             return

@@ -167,6 +167,8 @@ class HeartbeatReporter:
             peak_lr=min(status.peak_lr, MAX_LR),
             first_step_seconds=_seconds(times.first_step_seconds),
             mean_step_seconds=_seconds(times.mean_step_seconds),
+            batch_share=times.batch_share,
+            mean_batch_share=times.mean_batch_share,
         )
 
 

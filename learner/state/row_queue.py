@@ -9,6 +9,7 @@ The lease changes only at step boundaries. All ranks of a mesh therefore draw th
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Iterable
@@ -35,6 +36,8 @@ MAX_PREFETCH_STEPS = 256
 MAX_LEFT_OVER = 0.75
 """The ratio of still queued to trained rows at the end of an epoch above which `steps_per_epoch` must be wrong.
 Ignoring gradient accumulation gives at least 1, while the steps that a gradient scaler skips give far less."""
+ACCUMULATION_TOLERANCE = 0.75
+"""A learner keeps its number of micro-batches until its share differs by this many, since measured speeds fluctuate."""
 Drawn = deque[int | None]
 """Positions of the rows that a loader has read but no step has trained on. None is a row that was not assigned."""
 
@@ -47,20 +50,24 @@ class Assignment(NamedTuple):
     speedup: float
     """The rows per second of all learners, divided by this learner's; 0 if no rows are assigned to it."""
     ranges: tuple[Range, ...]
+    share: float = 1.0
+    """This learner's part of the global batch."""
 
     @classmethod
     def of(cls, heartbeat: SyncerHeartbeat, who: Who) -> Assignment | None:
         """Return the assignment of learner `who`, or None if the run does not share epochs."""
         if heartbeat.job is None or heartbeat.job_state is None:
             return None
-        own = ((each.speedup, each.ranges) for each in heartbeat.leases if (each.name, each.incarnation) == who)
-        return cls(heartbeat.job, heartbeat.job_state, *next(own, (0.0, ())))
+        own = next((each for each in heartbeat.leases if (each.name, each.incarnation) == who), None)
+        if own is None:
+            return cls(heartbeat.job, heartbeat.job_state, 0.0, ())
+        return cls(heartbeat.job, heartbeat.job_state, own.speedup, own.ranges, own.share)
 
     @classmethod
     def from_lists(cls, values: Any) -> Assignment:
         """Restore an assignment that has passed through msgpack."""
-        job, state, speedup, ranges = values
-        return cls(Job(*job), JobState(*state), speedup, tuple(joined(ranges)))
+        job, state, speedup, ranges, share = values
+        return cls(Job(*job), JobState(*state), speedup, tuple(joined(ranges)), share)
 
 
 class RowQueue:
@@ -68,7 +75,8 @@ class RowQueue:
     trained on. Thread-safe, for loaders that prefetch.
 
     Attributes:
-        epochs_per_step: The share of an epoch in each of this learner's steps; 0 if its script has not declared it.
+        epochs_per_step: The share of an epoch in the script's whole batch; 0 if it has not declared it.
+        accumulation_steps: The number of micro-batches in that batch.
         assignment: As of the last step boundary. None if the run does not share epochs.
         trained: The most recent ranges that this learner has trained on, for its heartbeats.
         is_miscounted: Whether the loader has drawn far more or fewer rows than `epochs_per_step` implies.
@@ -76,7 +84,7 @@ class RowQueue:
     """
 
     def __init__(self) -> None:
-        self.epochs_per_step = 0.0
+        self.epochs_per_step, self.accumulation_steps = 0.0, 1
         self.assignment: Assignment | None = None
         self.trained: tuple[Range, ...] = ()
         self.is_miscounted = False
@@ -84,7 +92,10 @@ class RowQueue:
         self._lock = threading.RLock()
         self._drawn: Drawn = deque()
         self._undrawn: list[Range] = []
-        self._steps = 0
+        self._micro_batches: int | None = None
+        """The number of micro-batches in the current step, once the script has asked for it."""
+        self._is_step_sized = False
+        self._trained_micro_batches = 0
         self._step_rows: int | None = None
         """The exact number of drawn rows in the current step, if the sampler knows it."""
         self._largest_step = self._skipped = 0
@@ -140,6 +151,31 @@ class RowQueue:
             drawn.append(position)
             return position
 
+    @property
+    def divides_batch(self) -> bool:
+        """Whether this learner may be asked to take fewer micro-batches per step than its script does alone."""
+        return self.assignment is not None and min(self.assignment.job.accumulation_steps, self.accumulation_steps) > 1
+
+    @property
+    def batch_share(self) -> float:
+        """The part of the script's batch in the current step."""
+        return self._micro_batches / self.accumulation_steps if self._micro_batches else 1.0
+
+    def size_step(self, batch_index: int) -> int:
+        """Return the number of micro-batches in the current step. See Session.accumulation_steps()."""
+        with self._lock:
+            current = self._micro_batches or self.accumulation_steps
+            if self.assignment is None or self._is_step_sized or not self.divides_batch:
+                return current
+            exact = self.accumulation_steps * self.assignment.share
+            wanted = max(1, math.floor(exact + 0.5))
+            is_too_far = self.assignment.speedup and abs(exact - current) > ACCUMULATION_TOLERANCE
+            if is_too_far and batch_index % wanted == 0:
+                current = wanted
+            # A loop that has resumed in mid-epoch may start at an index that suits neither number.
+            self._micro_batches, self._is_step_sized = math.gcd(current, batch_index), True
+            return self._micro_batches
+
     def add_step_rows(self, count: int) -> None:
         """Declare that the current step completes `count` more drawn rows, in place of the mean number per step."""
         with self._lock:
@@ -148,11 +184,13 @@ class RowQueue:
     def count_step(self) -> None:
         """Mark the rows of one optimizer step as trained."""
         with self._lock:
-            self._steps += 1
+            steps_before = self._trained_micro_batches / self.accumulation_steps
+            self._trained_micro_batches += self._micro_batches or self.accumulation_steps
+            steps, self._is_step_sized = self._trained_micro_batches / self.accumulation_steps, False
             if self.assignment is None:
                 return
             self._learners += (self.assignment.state.learners - self._learners) / SMOOTHING_STEPS
-            count = round_up(self._steps * self._batch) - round_up((self._steps - 1) * self._batch)
+            count = round_up(steps * self._batch) - round_up(steps_before * self._batch)
             if self._step_rows is not None:
                 count, self._step_rows = min(self._step_rows, len(self._drawn)), None
             drawn = [self._drawn.popleft() for _ in range(min(count, len(self._drawn)))]
@@ -187,7 +225,7 @@ class RowQueue:
         with self._lock:
             if self.assignment is None or not announced.steps:
                 return announced
-            job, state, speedup, ranges = self.assignment
+            job, state, speedup, ranges, _ = self.assignment
             uncounted = size_of(ranges) - size_of(self._untrained())
             steps = min(job.steps_in(state.done + int(speedup * uncounted / state.stretch)), job.steps - 1)
             self._estimate = max(self._estimate, announced.exact, steps * announced.steps / job.steps)

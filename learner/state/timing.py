@@ -251,6 +251,9 @@ class StepTimes(NamedTuple):
     first_step_seconds: float = 0.0
     mean_step_seconds: float = 0.0
     """Mean time per step, including evaluations but not session calls; 0 before the third step."""
+    batch_share: float = 1.0
+    mean_batch_share: float = 1.0
+    """The part of the script's batch in a step: averaged like `step_seconds`, and over all steps."""
 
 
 class StepTimer:
@@ -264,6 +267,7 @@ class StepTimer:
         """Training time of micro-batches without an optimizer step. It is added to the next step's duration."""
         self._first_step_seconds = self._longest_step_seconds = self._mean_step_seconds = 0.0
         self._evaluation_seconds = 0.0
+        self._batch_share, self._full_steps = Ema(self._average.share), 0.0
 
     @property
     def times(self) -> StepTimes:
@@ -275,10 +279,12 @@ class StepTimer:
             self.session_seconds,
             self._first_step_seconds,
             self._mean_step_seconds,
+            self._batch_share.value or 1.0,
+            self._full_steps / self._steps if self._steps else 1.0,
         )
 
-    def enter(self, now: float, *, stepped: bool = True) -> None:
-        """Mark the start of a session call. With `stepped`, this also completes an inner step."""
+    def enter(self, now: float, *, stepped: bool = True, batch_share: float = 1.0) -> None:
+        """Mark the start of a session call. With `stepped`, this completes a step on `batch_share` of the batch."""
         inner = max(0.0, now - self._left_at)
         self.inner_seconds += inner
         self._left_at = now
@@ -287,11 +293,13 @@ class StepTimer:
             return
         inner, self._unstepped_seconds = inner + self._unstepped_seconds, 0.0
         self._steps += 1
+        self._full_steps += batch_share
         self._update_mean(inner)
         if self._steps > 2:  # there is an average to compare with
             inner = min(inner, OUTLIER * self.step_seconds)
         if self._steps > 1:  # the first step may compile the model
             self.step_seconds = self._average.take(inner)
+            self._batch_share.take(batch_share)
         self.last_step_at = now
 
     def _update_mean(self, step_seconds: float) -> None:

@@ -279,17 +279,16 @@ class SyncerCore:
         self.loss_should_fall = starters[0].loss_should_fall
         announces_length = length.steps > 0 or self.steps == 0
         compensation = self.settings.compensation
-        declared = Job.of(length).global_steps(count, compensation) if length.is_shared else length.steps
-        self._fix_length(declared, shares_epochs=length.is_shared)
-        shares_epochs = self.settings.shares_epochs and length.is_shared
-        if shares_epochs:
-            self.rounds.share_epochs(self.steps, count, Job.of(length), site=site_of(starters[0]))
+        job = Job.of(length, compensation)
+        declared = length.steps if job is None else job.global_steps(count, compensation)
+        self._fix_length(declared, shares_epochs=job is not None)
+        if job is not None and self.settings.shares_epochs:
+            self.rounds.share_epochs(self.steps, count, job, site=site_of(starters[0]))
+            message = job.describe(count, compensation)
         else:
             self.rounds.set_length(self.steps, count, length.passes_per_step(count))
+            message = length.describe(self.steps, count)
         if announces_length:
-            message = (
-                Job.of(length).describe(count, compensation) if shares_epochs else length.describe(self.steps, count)
-            )
             self.actions.event("run_length", steps=self.steps, message=message)
             if differ_in_rows(starters) and self.config.open_length and self.config.task is None:
                 self.leader.warn_about_model("dataset_size_differs", describe_datasets(starters))

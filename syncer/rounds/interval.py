@@ -220,6 +220,8 @@ class IntervalController:
             return None
         if choice.sync_every > H:
             request, patience = (H, "raise", ""), RAISE_SECONDS
+        elif choice.sync_every < H and not rounds.clock.sync_choice:
+            request, patience = (H, "lower", ""), RAISE_SECONDS  # the initial H was only a guess
         elif choice.sync_every < H:
             # The learner that H was raised for may only have been preempted, so wait for about a cycle.
             request, patience = (H, "lower", ""), max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)

@@ -183,8 +183,17 @@ class Member:
         return self.heartbeat.local_steps if self.heartbeat else 0
 
     @property
+    def full_steps(self) -> float:
+        """The learner's work in steps of its script's whole batch, which are fewer if it divides that batch."""
+        return self.local_steps * self.heartbeat.mean_batch_share if self.heartbeat else 0.0
+
+    @property
     def tokens(self) -> int:
         return self.heartbeat.tokens if self.heartbeat else 0
+
+    @property
+    def batch_share(self) -> float:
+        return self.heartbeat.batch_share if self.heartbeat else 1.0
 
     @property
     def loss(self) -> float | None:
@@ -289,7 +298,7 @@ class Member:
             return 0
         more = PACE_FACTOR * SILENCE_SECONDS / self.step_seconds if self.step_seconds > 0 else 0
         steps = SPARE_STEPS + min(more, MAX_COUNT)  # a tiny step time would give an infinite number of steps
-        return self.tokens + math.ceil(steps * self.tokens / self.local_steps)
+        return self.tokens + math.ceil(steps * self.tokens / self.full_steps)
 
 
 def compute_weights(members: Sequence[Member]) -> list[float]:
@@ -298,7 +307,7 @@ def compute_weights(members: Sequence[Member]) -> list[float]:
     for member in members:
         claimed = member.credible_step_seconds
         counted = max(claimed, member.step_rate.sustained_seconds)
-        batch = max(1, member.tokens) / max(1, member.local_steps)
+        batch = max(1, member.tokens) / (member.full_steps or 1) * member.batch_share
         rates.append(batch / counted * claimed / counted)  # overstating its speed must lose weight, not gain it
     median = median_low(rates) if rates else 0.0
     return [min(rate, MAX_WEIGHT * median) for rate in rates]

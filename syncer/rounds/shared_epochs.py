@@ -34,7 +34,6 @@ from ...common.epochs import (
     round_up,
     size_of,
     split,
-    stretch_for,
     without,
 )
 from .length import RETURN_SECONDS
@@ -61,7 +60,7 @@ class _Holder:
     """The dataset rows that are assigned (leased) to one learner process, and its progress on them."""
 
     incarnation: int
-    counted_steps: int = 0
+    counted_steps: float = 0
     ranges: list[Range] = field(default_factory=list)
     advanced_at: float = 0.0
     """When the learner last completed a step on its leased rows, or was ready for one but had no rows."""
@@ -69,6 +68,8 @@ class _Holder:
     """The rows per second of all learners, divided by this learner's; 0 while it does not take part in the job."""
     batch: float = 1.0
     """The number of positions (dataset rows) that the learner covers in one step."""
+    share: float = 1.0
+    """See `RowLease.share`."""
 
 
 class SharedEpochs:
@@ -117,12 +118,12 @@ class SharedEpochs:
         return self.job.steps_in(self._progress) * run_steps // self.job.steps
 
     def state(self) -> JobState:
-        learners = 1.0 if self._compensation == "off" else self._learners
+        learners = 1.0 if self._compensation == "off" or self.job.keeps_steps else self._learners
         return JobState(self._progress, size_of(self._unleased), learners, self._stretch)
 
     def leases(self) -> tuple[RowLease, ...]:
         return tuple(
-            RowLease(name, holder.incarnation, holder.speedup, tuple(holder.ranges[:LEASED_RANGES]))
+            RowLease(name, holder.incarnation, holder.speedup, tuple(holder.ranges[:LEASED_RANGES]), holder.share)
             for name, holder in self._holders.items()
             if holder.speedup
         )
@@ -151,7 +152,7 @@ class SharedEpochs:
         expired_before = now - max(EXPIRY_SECONDS, EXPIRY_STEPS * step_seconds)
         active = prefer(workers, lambda m: m.state == "live" and self._holders[m.name].advanced_at >= expired_before)
         speeds = self._speeds(workers, step_seconds)
-        self._update_stretch([speeds[member.name] for member in active])
+        self._update_stretch(active, speeds)
         self._measure(active, speeds)
         self._refill(self._targets(active, speeds, step_seconds))
 
@@ -180,12 +181,20 @@ class SharedEpochs:
         return self.has_same_data(member) and not member.is_excluded
 
     def _batch(self, member: Member) -> float:
-        return self.job.batch(member.epochs_per_step)
+        """Return the rows in one of the learner's steps."""
+        return self.job.batch(member.epochs_per_step) * self._batch_share(member)
+
+    def _batch_share(self, member: Member) -> float:
+        """Return the part of its script's batch that a learner takes or, before it has timed a step, probably will."""
+        if self.job.accumulation_steps > 1 and member.step_seconds:
+            return member.batch_share
+        return 1 / min(self._starters, self.job.accumulation_steps)
 
     @property
     def _global_batch(self) -> float:
         """By how many rows the job advances in one global step."""
-        return self._starters * self.job.total / self.job.steps / stretch_for(self._starters, self._compensation)
+        divisor = self.job.step_divisor(self._starters)
+        return divisor * self.job.total / self.job.steps / self.job.stretch(divisor, self._compensation)
 
     @property
     def _progress(self) -> int:
@@ -200,13 +209,13 @@ class SharedEpochs:
                 self._release(self._holders.pop(name), keep=0)
         for member in members.by_name.values():
             holder = self._holders.setdefault(member.name, _Holder(member.incarnation, advanced_at=now))
-            new_steps = max(0, member.local_steps - holder.counted_steps)
-            holder.counted_steps += new_steps
+            new_steps = max(0, member.full_steps - holder.counted_steps)
+            holder.counted_steps = max(holder.counted_steps, member.full_steps)
             holder.batch = self._batch(member)
             if not holder.ranges and (new_steps or member.is_idle):
                 holder.advanced_at = now
             if self._takes_part(member):
-                self.passes += new_steps * self._batch(member) * self.job.epochs / self.job.total
+                self.passes += new_steps * self.job.batch(member.epochs_per_step) * self.job.epochs / self.job.total
 
     def _count_reports(self, members: Membership, now: float) -> None:
         """Mark the dataset rows that the learners have trained on as done."""
@@ -222,18 +231,26 @@ class SharedEpochs:
         self._remaining -= total
 
     def _measure(self, active: list[Member], speeds: Mapping[str, float]) -> None:
-        """Update the values from which the learners estimate the run's progress and scale their learning rates."""
-        timed = [speeds[member.name] for member in prefer(active, lambda member: member.step_seconds > 0)]
-        total = math.fsum(timed)
+        """Update the values from which the learners estimate the run's progress, and set their batch and rate."""
+        timed = prefer(active, lambda member: member.step_seconds > 0)
+        total = math.fsum(speeds[member.name] for member in timed)
+        expected_total = math.fsum(speeds[member.name] for member in active)
+        is_starting = not self.passes and len(self._holders) < self._starters  # they are welcomed one by one
         for name, speed in speeds.items():
             self._holders[name].speedup = min(max(1.0, total / speed), self.job.steps)
-        self._learners = max(1.0, 1 / math.fsum((speed / total) ** 2 for speed in timed))
+            self._holders[name].share = 1 / self._starters if is_starting else min(1.0, speed / expected_total)
+        # Unequal learners count as 1 / sum(weight ** 2) equal ones, and as one if they divide the batch by weight.
+        weights = [speeds[member.name] / total for member in timed]
+        batch_share = math.fsum(speeds[member.name] * self._batch_share(member) for member in timed) / total
+        self._learners = max(1.0, batch_share / math.fsum(weight**2 for weight in weights))
         self.steps_per_second = total / self._stretch / self._global_batch
 
     # --- extra passes ------------------------------------------------------------------------------------------------
-    def _update_stretch(self, speeds: Sequence[float]) -> None:
+    def _update_stretch(self, active: list[Member], speeds: Mapping[str, float]) -> None:
         """Replan the extra passes over the data that learners of these speeds need. The run's progress is unchanged."""
-        wanted = stretch_for(math.fsum(speeds) / max(speeds), self._compensation)
+        total = math.fsum(speeds[member.name] for member in active)
+        step_divisor = total / max(speeds[member.name] / self._batch_share(member) for member in active)
+        wanted = self.job.stretch(step_divisor, self._compensation)
         if self._remaining and not math.isclose(wanted, self._stretch, rel_tol=STRETCH_TOLERANCE):
             work = self._remaining / self._stretch
             self._move_end(round_up(work * wanted) - self._remaining)
@@ -298,7 +315,7 @@ class SharedEpochs:
         """Lengthen or shorten the job, because the run was resumed with `factor` times as many global steps."""
         old = self.job
         total, steps = math.ceil(old.total * factor), math.ceil(old.steps * factor)
-        self.job = Job(old.rows, old.epochs * total / old.total, total, steps)
+        self.job = old._replace(epochs=old.epochs * total / old.total, total=total, steps=steps)
         self._move_end(round((total - old.total) * self._stretch))
 
     def to_json(self) -> dict[str, Any]:
@@ -310,7 +327,8 @@ class SharedEpochs:
             "rest": [self._remaining, self._end, self._stretch],
             "unleased": list(self._unleased),
             "holders": [
-                [name, h.incarnation, h.counted_steps, h.ranges, h.speedup] for name, h in self._holders.items()
+                [name, h.incarnation, h.counted_steps, h.ranges, h.speedup, h.share]
+                for name, h in self._holders.items()
             ],
         }
 
@@ -320,8 +338,8 @@ class SharedEpochs:
         epochs._done, epochs.passes, epochs._learners = state["progress"]
         epochs._remaining, epochs._end, epochs._stretch = state["rest"]
         epochs._unleased = joined(state["unleased"])
-        for name, incarnation, steps, ranges, speedup in state["holders"]:
-            epochs._holders[name] = _Holder(incarnation, steps, joined(ranges), now, speedup)
+        for name, incarnation, steps, ranges, speedup, share in state["holders"]:
+            epochs._holders[name] = _Holder(incarnation, steps, joined(ranges), now, speedup, share=share)
         return epochs
 
 

@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
-from ...common.epochs import SHORT_JOB_STEPS
+from ...common.epochs import FEW_CYCLES, FEW_STEPS, MOST_STEPS
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed
 from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Who
 from ...common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status
@@ -340,11 +340,18 @@ def describe_storage_outage(problem: str) -> str:
 def _short_job(rounds: Rounds) -> dict[str, str]:
     """Return a warning if several learners have shared so few steps that the model may be worse than one machine's."""
     steps = [row.local_steps or 0 for row in learner_rows(rounds) if row.tokens_merged]
-    if rounds.shared is None or len(steps) < 2 or min(rounds.settings.steps, max(steps)) > SHORT_JOB_STEPS:
+    if rounds.shared is None or len(steps) < 2:
+        return {}
+    keeps_most_steps = rounds.shared.job.accumulation_steps > 1 and max(steps) >= MOST_STEPS * rounds.shared.job.steps
+    if min(rounds.settings.steps, max(steps)) <= FEW_STEPS and not keeps_most_steps:
+        cause = f"each learner took at most {max(steps)} steps"
+    elif _cycle(rounds) < FEW_CYCLES:
+        cause = f"the learners merged their work fewer than {FEW_CYCLES} times"
+    else:
         return {}
     message = (
-        f"each learner took at most {max(steps)} steps, and a job this short can end with a higher loss "
-        "than on one machine; compare the two, or train more epochs"
+        f"{cause}, and a job this short can end with a higher loss than on one machine; compare the two, or train "
+        "more epochs"
     )
     return {"short_job": message}
 

@@ -23,7 +23,12 @@ def separable(rows: int, _text: Path | None) -> Problem:
 def test_the_defaults_close_most_of_the_gap_to_one_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(JOBS, "separable", TrainingJob(separable, steps=200, batch_size=8, lr=1e-2))
     for _ in range(2):
-        assert run_command(["same-job", "separable", "--learners", "2", "--seed", "1", "--out", str(tmp_path)]) == 0
+        assert (
+            run_command(
+                ["same-job", "separable", "--unscaled", "--learners", "2", "--seed", "1", "--out", str(tmp_path)]
+            )
+            == 0
+        )
     assert (tmp_path / "same-job.jsonl").read_text().count("\n") == 3, "the second command trains nothing"
     alone, default, unscaled = read_results(tmp_path / "same-job.jsonl").values()
     assert default.steps == pytest.approx(100, abs=2)
