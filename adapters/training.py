@@ -28,7 +28,7 @@ from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.model.tensors import WithParameters
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
-from .batches import count_rows, limit_prefetch, main_input, plain_batch_sampler, reseed_process
+from .batches import count_rows, is_stream, limit_prefetch, main_input, plain_batch_sampler, reseed_process
 from .learning_rate import follow_run
 from .shared_batches import MAX_INDICES, SharedBatches
 
@@ -97,7 +97,10 @@ class Training:
     def __init__(self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any]) -> None:
         self._model, options = model, options | launcher_options()
         self._stops_run: bool = options.pop("stop_run")
-        self._may_share_rows: bool = options.pop("share_rows") and options.get("shared_data", True)
+        self._has_shared_data: bool = options.get("shared_data", True)
+        self._may_share_rows: bool = options.pop("share_rows") and self._has_shared_data
+        self._may_repeat_stream = False
+        """Whether to warn, once another learner contributes, that both read the same stream."""
         options["share_steps"] &= self._may_share_rows
         self._shared_batches: SharedBatches | None = None
         self._copy = copy_number()
@@ -160,6 +163,7 @@ class Training:
 
     def compare_rows(self, loader: Any) -> None:
         """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
+        self._may_repeat_stream = self._has_shared_data and is_stream(loader)
         if count_rows([loader]) and not isinstance(loader.dataset, IterableDataset):
             self.session._compare_rows(loader.dataset, loader)  # noqa: SLF001
 
@@ -233,6 +237,9 @@ class Training:
         # Assigned batches are not duplicates, although a sampler that does not shuffle repeats them in each epoch.
         self.session.step(tokens=tokens, loss=loss, batch=main_input(batch) if self._shared_batches is None else None)
         self.set_rates()
+        if self._may_repeat_stream and self.session.run_metrics.get("diloco/contributors", 0) > 1:
+            self._may_repeat_stream = False
+            self.warn("stream_not_shared", _STREAM)
         if self.session.preempted:  # leave now, because saving a checkpoint could use up the grace period
             self.leave()
 
@@ -371,6 +378,10 @@ _FOR_TRAINERS = {
 _LOCAL_SCHEDULE = (
     "{} follows this learner's own steps instead of the run, so learners that joined at different times use different "
     "learning rates; use a schedule that depends only on the step, and let the trainer step it"
+)
+_STREAM = (
+    "the run cannot divide a stream, so the learners read it independently, may repeat each other's rows, and end no "
+    "sooner; load the dataset without streaming, or give each learner its own shard and pass --private-data"
 )
 _ONE_CALL = "a run covers one call to train() or fit(), so start a separate run for each stage or fold"
 _RESUME_LOCAL = "if this learner has trained before, resume it from its own checkpoint"

@@ -10,7 +10,7 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, random_split
 from transformers import get_scheduler
 
-EPOCHS, BATCH_SIZE, ACCUMULATION, LR = 3, 16, 2, 3e-3
+EPOCHS, BATCH_SIZE, ACCUMULATION, LR = 100, 1024, 2, 3e-2
 accelerator = Accelerator(gradient_accumulation_steps=ACCUMULATION)
 train, held_out = random_split(examples, [0.9, 0.1], torch.Generator().manual_seed(0))  # the same on every learner
 steps_per_epoch = math.ceil(len(train) / (BATCH_SIZE * ACCUMULATION * accelerator.num_processes))

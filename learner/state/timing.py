@@ -250,7 +250,7 @@ class StepTimes(NamedTuple):
     session_seconds: float = 0.0
     first_step_seconds: float = 0.0
     mean_step_seconds: float = 0.0
-    """Mean time per step, including evaluations but not session calls; 0 before the third step."""
+    """Mean time per step of the whole batch, including evaluations but not session calls; 0 before the third step."""
     batch_share: float = 1.0
     mean_batch_share: float = 1.0
     """The part of the script's batch in a step: averaged like `step_seconds`, and over all steps."""
@@ -311,7 +311,9 @@ class StepTimer:
         self._longest_step_seconds = max(self._longest_step_seconds, step_seconds)
         if self._steps > 2:
             recurring = total - self._first_step_seconds - self._longest_step_seconds
-            self._mean_step_seconds = recurring / (self._steps - 2)
+            # The whole batch would take longer than this learner's share of it, but evaluations would not.
+            other_shares = max(0.0, recurring - self._evaluation_seconds) * (self._steps / self._full_steps - 1)
+            self._mean_step_seconds = (recurring + other_shares) / (self._steps - 2)
 
     def leave(self, now: float) -> None:
         """Mark the end of a session call, which is the start of the next inner step."""

@@ -40,6 +40,8 @@ HEARTBEAT_FIELDS = (
     "trained",
     "awaits_rows",
     "scales_lr",
+    "batch_share",
+    "mean_batch_share",
 )
 """The fields of a LearnerHeartbeat that the rounds read."""
 

@@ -3,8 +3,6 @@
 Example: the run has completed 2 of the script's epochs, in whatever number of passes. Learner a takes 100 steps of
 3 s per epoch. Learner b has twice the batch size, and takes 50 steps of 4 s. So b is the fastest, and would have needed
 400 s. If its first step took 30 s more because it compiled the model, that is added once.
-
-The time of a step on a divided batch is scaled to the whole batch. That is too high by the fixed cost of a step.
 """
 
 from __future__ import annotations
@@ -65,7 +63,7 @@ class TimeAlone:
             speeds[member.who] = _Speed(
                 name=member.name,
                 steps=report.local_steps,
-                step_seconds=max(report.mean_step_seconds / report.mean_batch_share, STEP_SECONDS_FLOOR),
+                step_seconds=max(report.mean_step_seconds, STEP_SECONDS_FLOOR),
                 first_step_seconds=report.first_step_seconds,
                 batch=batch,
                 sharers=speeds[member.who].sharers if member.who in speeds else 1,

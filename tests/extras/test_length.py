@@ -152,7 +152,8 @@ else:
 def test_both_callbacks_share_the_rows_and_scale_the_rate(tmp_path: Path, ranks: int) -> None:
     (tmp_path / "rows.py").write_text(EVERY_ROW)
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
-    with start(tmp_path, "--", sys.executable, *(torchrun if ranks > 1 else []), "rows.py") as up:
+    command = [sys.executable, *(torchrun if ranks > 1 else []), "rows.py"]
+    with start(tmp_path, "--compensation", "passes", "--", *command) as up:
         assert up.wait(5 * START_SECONDS) == 0, up.output
     logs = [[line.split() for line in file.read_text().splitlines()] for file in tmp_path.glob("rows-*.txt")]
     visits = Counter(row for log in logs for _, *rows in log for row in rows)

@@ -14,6 +14,7 @@ from decoupled_diloco.common.tensors.device import device_name, select_device
 from run import Process
 from safetensors.torch import load_file
 from simulated_gpu.controls import MODE
+from syncer_run import syncer_run
 from transport import free_port
 
 pytestmark = [
@@ -82,6 +83,17 @@ def test_a_hugging_face_model(tmp_path: Path, how: tuple[str, ...]) -> None:
 def test_a_trainer(tmp_path: Path, example: str) -> None:
     pytest.importorskip("lightning" if example == "lightning_trainer" else "accelerate")
     up(tmp_path, "--steps", "30", "--", sys.executable, str(EXAMPLES / f"{example}.py"))
+
+
+@pytest.mark.extras
+@pytest.mark.filterwarnings("default")
+@pytest.mark.parametrize("library", ["huggingface", "lightning"])
+def test_a_trainer_divides_its_accumulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, library: str) -> None:
+    script, device = pytest.importorskip("accumulating"), select_device("auto").type
+    monkeypatch.chdir(tmp_path)
+    with syncer_run(tmp_path, open_length=True, fragments=1, overlap=1) as run, script.peer(run.address):
+        sizes = script.train(library, run.address, lambda sizes: sizes[-1] < script.ACCUMULATION, device=device)
+    assert sizes[-1] < script.ACCUMULATION
 
 
 @pytest.mark.extras

@@ -68,21 +68,24 @@ def test_learners_share_the_rows(rows: int, epochs: float) -> None:
     assert epochs * rows <= visits.total() <= epochs * rows + len(team) * 2 * TASK.sequences_per_step
 
 
-@pytest.mark.parametrize(("compensation", "peak"), [("passes", 1.0), ("lr", 1.23)])
-def test_the_rate_follows_the_runs_compensation(compensation: str, peak: float) -> None:
+@pytest.mark.parametrize(("compensation", "batch", "rate"), [("passes", 4, 1.0), ("batch", 2, 1 - 90 / 400)])
+def test_the_batch_and_the_rate_follow_the_runs_compensation(compensation: str, batch: int, rate: float) -> None:
     run = Run(2, compensation=compensation)
     seen, _ = add(run, 1600), add(run, 1600)
     run.finish()
-    assert schedule(seen.fractions[90], 90) == pytest.approx(peak, abs=0.01)
+    assert schedule(seen.fractions[90], 90) == pytest.approx(rate, abs=0.02)
+    assert len(seen.rows) == batch * len(seen.rates)
     assert seen.fractions[-1] > 0.9
 
 
-@pytest.mark.parametrize(("rows", "warm_up"), [(240, 3), (2000, 20)])
+@pytest.mark.parametrize(("rows", "warm_up"), [(240, 6), (2000, 20)])
 def test_the_warm_up_takes_at_most_a_tenth_of_the_shared_run(rows: int, warm_up: int) -> None:
     run = Run(2)
     seen, _ = add(run, rows), add(run, rows)
     run.finish()
-    assert seen.rates[:warm_up] == pytest.approx([(step + 1) / warm_up for step in range(warm_up)], abs=0.05)
+    assert seen.rates[:warm_up] == pytest.approx(
+        [min((step + 1) / warm_up, 1 - 4 * step / rows) for step in range(warm_up)], abs=0.05
+    )
 
 
 @pytest.mark.parametrize("rows", [40, 100])

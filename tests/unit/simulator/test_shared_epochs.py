@@ -299,12 +299,11 @@ def test_the_sampler_needs_the_size_of_the_dataset() -> None:
         run.finish()
 
 
-@pytest.mark.parametrize(("compensation", "peak"), [("passes", 1), ("lr", 1.516)])
-def test_four_learners_delay_the_decay(compensation: str, peak: float) -> None:
-    script = Script(Run(4, compensation=compensation))
+def test_four_learners_delay_the_decay() -> None:
+    script = Script(scripted_run.Run(4))
     script.run.finish(*map(script.add, "abcd"))
     for fraction, rate in script.rates["c"][60:]:
-        assert rate / peak == pytest.approx(min(fraction / 0.1, 1, 4 * (1 - fraction) / 0.9), abs=0.04)
+        assert rate == pytest.approx(min(fraction / 0.1, 1, 4 * (1 - fraction) / 0.9), abs=0.04)
 
 
 def test_the_rate_changes_smoothly_as_learners_come_and_go() -> None:
@@ -332,7 +331,7 @@ def test_a_run_from_a_checkpoint_shares_the_rest_of_the_epochs() -> None:
 
 
 def test_a_hung_learner_does_not_raise_the_rate_of_the_other() -> None:
-    script = Script(Run(2, limit_seconds=700, compensation="lr"))
+    script = Script(Run(2, limit_seconds=700, compensation="passes"))
     script.add("a"), script.add("b", at_step_50=lambda me: me.spend(1000))
     script.finish()
     fraction, rate = script.rates["a"][-100]

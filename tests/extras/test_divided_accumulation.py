@@ -1,0 +1,46 @@
+"""Both Trainers change their gradient accumulation in mid-epoch, without a wrongly scaled gradient."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from accumulating import ACCUMULATION, peer, train
+from syncer_run import syncer_run
+
+pytestmark = [
+    pytest.mark.extras,
+    pytest.mark.filterwarnings("default"),
+    pytest.mark.parametrize("library", ["huggingface", "lightning"]),
+]
+
+
+@pytest.fixture
+def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    monkeypatch.chdir(tmp_path)
+    with syncer_run(tmp_path, open_length=True, fragments=1, overlap=1, checkpoint_every=0) as run:
+        yield run.address
+
+
+@pytest.mark.smoke
+def test_the_accumulation_follows_a_learner_that_joins_and_leaves(library: str, address: str) -> None:
+    def should_stop(sizes: list[int]) -> bool:
+        divided = sum(size < ACCUMULATION for size in sizes)
+        if len(sizes) == 3:
+            others.enter_context(peer(address))
+        if divided == 10:
+            others.close()
+        return divided >= 10 and sizes[-1] == ACCUMULATION
+
+    with ExitStack() as others:
+        sizes = train(library, address, should_stop)
+    assert min(sizes) < sizes[0] == sizes[-1] == ACCUMULATION
+
+
+def test_a_trainer_resumes_alone_from_the_checkpoint_of_a_divided_step(library: str, address: str) -> None:
+    with peer(address):
+        before = train(library, address, lambda sizes: sum(sizes) % ACCUMULATION > 0)
+    after = train(library, address, lambda sizes: sizes[-2:] == [ACCUMULATION] * 2, resume=True)
+    assert before[-1] < after[-1] == ACCUMULATION

@@ -1,0 +1,185 @@
+"""Short jobs: how learners divide the gradient accumulation, and how often they merge."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+from random import Random
+from statistics import mode
+from typing import Any
+
+import pytest
+from decoupled_diloco.common.config import preset
+from decoupled_diloco.common.net.messages import Message
+from decoupled_diloco.common.run.tape import read_tape
+from decoupled_diloco.learner.length import script_length
+from diloco_lab.simulator.network import NetworkPath
+from diloco_lab.simulator.replay import replay_decisions
+from scripted_run import Learner, Run
+
+
+class Script:
+    """A loop with micro-batches of one row, which steps at multiples of its accumulation, as the Trainers do."""
+
+    def __init__(self, learners: int, rows: int = 960, *, max_steps: int | None = None, **options: Any) -> None:
+        self.run, self.rows, self._max_steps = Run(learners, limit_seconds=600, **options), rows, max_steps
+        self.seen: list[int] = []
+        self.sizes: defaultdict[str, list[int]] = defaultdict(list)
+        """The number of micro-batches in each step, by learner."""
+        self.rate_excess = 0.0
+        """The most by which a learning rate has exceeded the script's schedule."""
+
+    def add(
+        self,
+        name: str,
+        accumulation: int = 8,
+        *,
+        seconds: float = 0.1,
+        at: float = 0.0,
+        dies_at: int = 0,
+        first: int = 0,
+    ) -> Learner:
+        def train(me: Learner) -> None:
+            session, jitter, rows = me.session, Random(name), []
+            sampler = session.sampler(range(self.rows))
+            for index, row in enumerate((row for _ in range(10) for row in sampler), first):
+                size = session.accumulation_steps(index)
+                rows.append(row)
+                me.spend(seconds * jitter.uniform(0.8, 1.2))
+                if (index + 1) % size:
+                    continue
+                assert len(rows) == size, "the gradient has the wrong scale"
+                self.seen += rows
+                self.sizes[name].append(size)
+                rows.clear()
+                excess = (
+                    session.learning_rate(lambda fraction: 1 - fraction) / session.ramp - 1 + session.progress.fraction
+                )
+                self.rate_excess = max(self.rate_excess, excess)
+                if not session.step(size):
+                    return
+                if session.local_steps == dies_at:
+                    me.link.abandon()
+                    return
+
+        length = script_length(
+            self._max_steps,
+            None if self._max_steps else 1,
+            math.ceil(self.rows / accumulation),
+            shared_data=True,
+            dataset_size=self.rows,
+            accumulation_steps=accumulation,
+            share_steps=True,
+        )
+        return self.run.add(name, length, train, at)
+
+    def finish(self, passes: float = 1.0) -> None:
+        """Run to the end, and check that every row was visited, and that the run has counted the passes."""
+        self.run.finish()
+        assert len(set(self.seen)) == self.rows
+        assert len(self.seen) / self.rows == pytest.approx(passes, rel=0.04)
+        assert self.run.rounds.shared is not None
+        assert self.run.rounds.shared.passes == pytest.approx(len(self.seen) / self.rows, abs=0.02)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "sizes"), [([0.1], [8]), ([0.1] * 2, [4, 4]), ([0.2] * 4, [2] * 4), ([0.1, 0.3], [6, 2])]
+)
+def test_learners_keep_the_scripts_steps_batch_and_schedule(
+    seconds: list[float], sizes: list[int], tmp_path: Path
+) -> None:
+    script, names = Script(len(sizes), tape=tmp_path), "abcd"[: len(sizes)]
+    for name, each in zip(names, seconds, strict=True):
+        script.add(name, seconds=each)
+    script.finish()
+    assert [mode(script.sizes[name]) for name in names] == sizes
+    assert [len(script.sizes[name]) for name in names] == pytest.approx([120] * len(names), abs=8)
+    assert script.rate_excess < 0.03
+    assert replay_decisions(read_tape(tmp_path)).complete
+
+
+def test_shares_change_when_a_learner_joins_and_dies() -> None:
+    script = Script(1)
+    script.add("a"), script.add("b", at=25, dies_at=40)
+    script.finish()
+    sizes = script.sizes["a"]
+    assert (sizes[0], sizes[60], sizes[-1]) == (8, 4, 8)
+
+
+def test_more_learners_than_micro_batches_compensate_for_the_rest() -> None:
+    script = Script(8)
+    for name in "abcdefgh":
+        script.add(name, 2)
+    script.finish(passes=1.56)
+    assert {size for sizes in script.sizes.values() for size in sizes} == {1}
+    assert script.run.rounds.settings.steps == 191
+    assert script.rate_excess > 0.5
+
+
+@pytest.mark.parametrize("accumulations", [(3, 3), (8, 2), (4, 1), (1, 4)])
+def test_accumulations_that_do_not_divide_evenly(accumulations: tuple[int, int]) -> None:
+    script = Script(2, rows=480)
+    for name, accumulation in zip("ab", accumulations, strict=True):
+        script.add(name, accumulation)
+    script.finish()
+    assert [max(script.sizes[name]) <= most for name, most in zip("ab", accumulations, strict=True)] == [True] * 2
+
+
+def test_a_loop_that_resumes_between_multiples_takes_whole_steps() -> None:
+    script = Script(1)
+    script.add("a", first=6)
+    script.finish()
+    assert script.sizes["a"][:3] == [2, 8, 8]
+
+
+@pytest.mark.parametrize(
+    ("rows", "options"), [(1002, {}), (400, {"compensation": "passes"}), (400, {"compensation": "off"})]
+)
+def test_a_long_job_or_an_option_keeps_the_whole_batch(rows: int, options: dict[str, Any]) -> None:
+    script = Script(2, rows, **options)
+    script.add("a", 2), script.add("b", 2)
+    script.finish()
+    assert set(script.sizes["a"]) == {2}
+
+
+@pytest.mark.parametrize(
+    ("max_steps", "accumulation", "learners", "options", "steps", "size"),
+    [
+        (60, 4, 1, {}, 60, 4),
+        (60, 4, 2, {}, 60, 2),
+        (60, 3, 2, {}, 60, 2),
+        (60, 2, 4, {}, 60, 1),
+        (60, 1, 2, {}, 60, 1),
+        (600, 2, 2, {}, 300, 2),
+        (600, 1, 2, preset("paper", 2), 600, 1),
+        (60, 4, 2, {"compensation": "passes"}, 60, 4),
+        (60, 4, 2, {"steps": 40}, 40, 4),
+    ],
+)
+def test_max_steps_ends_sooner_but_a_short_job_keeps_its_steps(
+    *, max_steps: int, accumulation: int, learners: int, options: dict[str, Any], steps: int, size: int
+) -> None:
+    script = Script(learners, max_steps=max_steps, **options)
+    script.run.finish(*(script.add(name, accumulation) for name in "abcd"[:learners]))
+    assert script.sizes["a"] == [size] * len(script.sizes["a"])
+    assert len(script.sizes["a"]) == pytest.approx(steps, rel=0.05 if learners > 1 else 0)
+    assert (script.rate_excess > 0.01) == (steps == max_steps / 2)
+
+
+class DistantPath(NetworkPath):
+    def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
+        del message, learner, now
+        return [0.6]
+
+
+@pytest.mark.parametrize(
+    ("rows", "path", "intervals"), [(960, None, [4]), (1600, None, [8]), (960, DistantPath(), range(10, 25))]
+)
+def test_a_short_run_merges_more_often_if_the_link_allows_it(
+    rows: int, path: NetworkPath | None, intervals: Iterable[int]
+) -> None:
+    script = Script(2, rows, path=path)
+    script.run.finish(script.add("a"), script.add("b"))
+    assert script.run.rounds.clock.schedule.H in intervals
