@@ -144,13 +144,19 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "epochs": args.num_train_epochs if _is_given_in_epochs(args, steps_per_epoch) else None,
             "steps_per_epoch": steps_per_epoch,
             "accumulation_steps": _divisible_accumulation(trainer, train_dataloader),
-            "share_steps": can_share_rows(train_dataloader),
+            "share_steps": True,
             "dataset_size": count_rows([train_dataloader]),
             "loss_should_fall": _loss_should_fall(trainer),
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
         }
         model = with_outside_parameters(trainer.model, trainer.optimizer, trainer)
-        training = Training(model, trainer.optimizer, state.global_step, options | self._options)
+        training = Training(
+            model,
+            trainer.optimizer,
+            state.global_step,
+            options | self._options,
+            can_share=can_share_rows(train_dataloader),
+        )
         self._training = training
         self.session, self._resumed_step = training.session, state.global_step
         self._loss_sum, self._loss_steps = None, 0
@@ -448,7 +454,7 @@ def _divisible_accumulation(trainer: Any, loader: Any) -> int:
     generates = hasattr(trainer, "reward_funcs") or any(hasattr(each, "repeat_count") for each in samplers_of(loader))
     balances_steps = getattr(trainer.args, "train_sampling_strategy", None) == "batch_rebalance"
     has_own_divisor = trainer.is_deepspeed_enabled or trainer.accelerator.gradient_accumulation_steps > 1
-    is_fixed = generates or balances_steps or has_own_divisor or not has_length(loader)
+    is_fixed = generates or balances_steps or has_own_divisor
     return 1 if is_fixed else int(trainer.args.gradient_accumulation_steps)
 
 

@@ -122,10 +122,13 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         loaders = trainer.fit_loop._combined_loader.flattened  # noqa: SLF001
         options["dataset_size"] = count_rows(loaders)
         options["accumulation_steps"] = _divisible_accumulation(trainer)
-        options["share_steps"] = _reads_one_loader(trainer) and can_share_rows(loaders[0])
+        options["share_steps"] = pl_module.automatic_optimization  # otherwise, the batches per step are unknown
+        can_share = _reads_one_loader(trainer) and can_share_rows(loaders[0])
         options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
-        self._training = training = Training(model, trainer.optimizers, trainer.global_step, options)
+        self._training = training = Training(
+            model, trainer.optimizers, trainer.global_step, options, can_share=can_share
+        )
         self.session, self._limits = training.session, _Limits(trainer)
         self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
         self._epoch_is_empty = False

@@ -91,17 +91,21 @@ class Training:
         optimizer: Its optimizers.
         resumed_step: The step of the checkpoint that the trainer has loaded, or 0.
         options: Keyword arguments for join(), including the script's length in `steps`, and those of the callback.
+        can_share: The result of can_share_rows(). If False, the trainer keeps its `max_steps` and its accumulation.
     """
 
     @outcome.records_errors
-    def __init__(self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any]) -> None:
+    def __init__(
+        self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any], *, can_share: bool
+    ) -> None:
         self._model, options = model, options | launcher_options()
         self._stops_run: bool = options.pop("stop_run")
         self._has_shared_data: bool = options.get("shared_data", True)
         self._may_share_rows: bool = options.pop("share_rows") and self._has_shared_data
         self._may_repeat_stream = False
         """Whether to warn, once another learner contributes, that both read the same stream."""
-        options["share_steps"] &= self._may_share_rows
+        if not (can_share and self._may_share_rows):
+            options |= {"share_steps": False, "accumulation_steps": 1}
         self._shared_batches: SharedBatches | None = None
         self._copy = copy_number()
         check_first_training(options["address"])
@@ -180,6 +184,7 @@ class Training:
         is_shared = self._share_shuffled_rows(loader) or self._share_batches(loader)
         if is_shared:
             limit_prefetch(loader, self._sampler_cleanup)
+            self.session._count_micro_batches(len(loader))  # noqa: SLF001
         return is_shared
 
     def _share_shuffled_rows(self, loader: Any) -> bool:

@@ -49,9 +49,6 @@ SHORT_RUN_SYNC_EVERY steps, because each merge delays or loses some work."""
 FAST_LINK_CYCLES, FAST_LINK_SYNC_EVERY = 25, 4
 """A run that still has fewer than FAST_LINK_CYCLES cycles goes down to FAST_LINK_SYNC_EVERY steps, once the links
 and the syncer have been measured and allow it. The number of cycles bounds the traffic, since links may be metered."""
-SHORT_JOB_STEPS = 500
-"""Learners divide the batch of a job with up to this many steps, and the steps of a longer one. Dividing the batch
-improved jobs of 60 to 400 steps, but harmed two of 768 steps with small batches."""
 SHORTEST_SYNC_EVERY, SHORTEST_FRAGMENTS = 3, 12
 """With --sync-every shortest, the sync interval is at least SHORTEST_SYNC_EVERY steps: a learner needs one each to send
 a delta, apply the merge and do new work. The model has SHORTEST_FRAGMENTS fragments by default, because more would cost
@@ -402,14 +399,6 @@ class ScriptLength(NamedTuple):
     """Micro-batches per optimizer step, if the script can take fewer on request; otherwise 1."""
     share_steps: bool = False
     """Whether a length in steps stands for an amount of data, as a Trainer's `max_steps` does."""
-
-    @property
-    def is_shared(self) -> bool:
-        """Whether the length is a known amount of work that the learners can share (common/epochs.py)."""
-        # The learners keep all steps of a short job that is given in steps, so only a smaller batch ends it sooner.
-        can_end_sooner = self.steps > SHORT_JOB_STEPS or self.accumulation_steps > 1
-        is_amount_of_data = self.in_epochs or (self.share_steps and can_end_sooner)
-        return is_amount_of_data and self.shared_data and self.steps * self.epochs_per_step > 0
 
     def passes_per_step(self, learners: int) -> float:
         return self.epochs_per_step * (learners if self.shared_data else 1)

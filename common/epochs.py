@@ -16,7 +16,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from .config import MAX_DATASET_SIZE, SHORT_JOB_STEPS, Compensation, ScriptLength
+from .config import MAX_DATASET_SIZE, Compensation, ScriptLength
 
 Range = tuple[int, int]
 """A half-open range [start, stop) of positions in the sequence of all epochs' rows."""
@@ -31,6 +31,9 @@ added, because holding the peak learning rate is enough. The exponent is below 1
 shortens the run."""
 MAX_LEARNERS = 8
 """Cap on the number of learners for which --compensation adds passes or scales the learning rate."""
+SHORT_JOB_STEPS = 500
+"""Learners divide the batch of a job with up to this many steps, and the steps of a longer one. Dividing the batch
+improved jobs of 60 to 400 steps, but harmed two of 768 steps with small batches."""
 FEW_STEPS, FEW_CYCLES = 100, 5
 """A job that is divided down to FEW_STEPS steps per learner, or has fewer than FEW_CYCLES cycles, gets a warning. Such
 jobs have ended worse than on one machine."""
@@ -57,17 +60,17 @@ class Job(NamedTuple):
     def of(cls, length: ScriptLength, compensation: Compensation) -> Job | None:
         """Return the job that learners with this script share, or None if each takes all of its steps in full."""
         is_short = length.steps <= SHORT_JOB_STEPS
-        if compensation != "batch" or not is_short:
-            length = length._replace(accumulation_steps=1)
-        if compensation == "off":
-            length = length._replace(share_steps=False)
-        if not length.is_shared:
-            return None
+        accumulation_steps = length.accumulation_steps if is_short and compensation == "batch" else 1
+        keeps_steps = is_short and not length.in_epochs
+        can_end_sooner = accumulation_steps > 1 or not keeps_steps
+        is_amount_of_data = length.in_epochs or (length.share_steps and compensation != "off")
         rows, epochs = length.dataset_size, length.steps * length.epochs_per_step
+        if not (length.shared_data and epochs > 0 and is_amount_of_data and can_end_sooner):
+            return None
         total = round_up(epochs * rows)
         if not length.steps <= total <= MAX_DATASET_SIZE:  # the size is unknown, or is in a unit such as gigabytes
             rows, total = 0, NOMINAL_BATCH * length.steps
-        return cls(rows, epochs, total, length.steps, length.accumulation_steps, is_short and not length.in_epochs)
+        return cls(rows, epochs, total, length.steps, accumulation_steps, keeps_steps)
 
     def batch(self, epochs_per_step: float) -> float:
         """Return the mean rows in a script's whole batch, or in the first learner's if `epochs_per_step` is 0."""
@@ -92,7 +95,7 @@ class Job(NamedTuple):
 
     def step_divisor(self, starters: int) -> float:
         """Return the global batch of `starters` equally fast learners, as a multiple of the script's batch."""
-        return max(1.0, starters / self.accumulation_steps)
+        return starters * whole_micro_batches(self.accumulation_steps / starters) / self.accumulation_steps
 
     def global_steps(self, starters: int, compensation: Compensation) -> int:
         """Return the run's length in global steps, if `starters` equally fast learners share the job."""
@@ -104,7 +107,7 @@ class Job(NamedTuple):
         work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({self.steps} steps)"
         steps = self.global_steps(starters, compensation)
         stretch = self.stretch(self.step_divisor(starters), compensation)
-        divides_batch = self.accumulation_steps > 1
+        divides_batch, divides_steps = self.accumulation_steps > 1, steps < MOST_STEPS * self.steps
         if starters == 1:
             text = f"the run has {work}, which any learners that join will share"
         else:
@@ -112,16 +115,16 @@ class Job(NamedTuple):
         if divides_batch:
             text += (
                 f"; they divide each step's batch by their speeds, into at most {self.accumulation_steps} parts "
-                "(--compensation passes prevents that)"
+                "(--compensation passes keeps it whole)"
             )
         if self.keeps_steps:
             return f"{text}; more than {self.accumulation_steps} learners train on more data, but end no sooner"
-        if compensation != "off" and (steps < self.steps or not divides_batch):
+        if compensation != "off" and (divides_steps or not divides_batch):
             text += "; to make up for the fewer steps, the learning rate then decays later"
             if stretch > 1:
                 text += f", and they make up to {stretch * self.epochs:.3g} passes over the data"
             text += " (--compensation off prevents that)"
-        if steps < self.steps and steps <= FEW_STEPS:
+        if divides_steps and steps <= FEW_STEPS:
             text += "; a job this short has few merges and can end worse than on one machine, so train more epochs"
         return text
 
@@ -153,6 +156,11 @@ class RowLease(NamedTuple):
 def round_up(value: float) -> int:
     """Like math.ceil, but a product that exceeds a whole number only by a rounding error is not rounded up."""
     return round(value) if math.isclose(value, round(value), rel_tol=1e-12) else math.ceil(value)
+
+
+def whole_micro_batches(share: float) -> int:
+    """Round a learner's share of the micro-batches. Ties round up, so that the batch is not below the script's."""
+    return max(1, math.floor(share + 0.5))
 
 
 def size_of(ranges: Iterable[Range]) -> int:

@@ -23,6 +23,7 @@ LEARNER_WARNINGS = {
     "rate_is_local": "The learning rate does not follow the run",
     "rows_miscounted": "The length of an epoch is wrong",
     "rows_not_shared": "Rows are repeated and missed",
+    "stream_not_shared": "Learners read the same stream",
     "schedule_is_local": "The scheduler does not follow the run",
     "steps_skipped": "Many steps were skipped",
     "weights_replaced": "Loaded weights were discarded",

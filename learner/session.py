@@ -20,6 +20,7 @@ Training ends in one of these ways, and close() or abort() then tells the syncer
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import threading
@@ -394,7 +395,8 @@ class Session:
             setup=Setup(settings=self.settings, task=self.task),
         )
         rows, length = link.mailbox.rows, link.me.length or ScriptLength()
-        rows.epochs_per_step, rows.accumulation_steps = length.epochs_per_step, length.accumulation_steps
+        rows.epochs_per_step = length.epochs_per_step
+        rows.accumulation_steps = rows.mean_accumulation = length.accumulation_steps
         self._boundaries.start()
         adoption.adopted()
         self._recorder.start()
@@ -923,6 +925,11 @@ class Session:
             self._link.mailbox.metrics.put_row_sample(sample)
             self._link.wake()
         self._recorder.timer.leave_out_wait(self._link.now() - began_at)
+
+    def _count_micro_batches(self, per_epoch: int) -> None:
+        """Declare the micro-batches in an epoch, so that shares of the batch allow for its short last step."""
+        rows = self._link.mailbox.rows
+        rows.mean_accumulation = per_epoch / math.ceil(per_epoch / rows.accumulation_steps)
 
     def _load_global_model(self, joined: Joined) -> None:
         if replaced := self._exchange.begin(joined):

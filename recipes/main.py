@@ -193,6 +193,7 @@ def train(
 
 def _assigned_batches(session: Session, examples: Examples) -> Iterator[Batch]:
     sampler = session.sampler(range(examples.count))
+    session._count_micro_batches(examples.count)  # noqa: SLF001
     while True:
         epoch = iter(sampler)
         while rows := list(islice(epoch, session.accumulation_steps())):

@@ -24,6 +24,7 @@ from ...common.epochs import (
     round_up,
     size_of,
     split,
+    whole_micro_batches,
     without,
 )
 from ...common.net.messages import SyncerHeartbeat, Who
@@ -77,6 +78,7 @@ class RowQueue:
     Attributes:
         epochs_per_step: The share of an epoch in the script's whole batch; 0 if it has not declared it.
         accumulation_steps: The number of micro-batches in that batch.
+        mean_accumulation: Their mean number, which is lower if each epoch ends with a short step.
         assignment: As of the last step boundary. None if the run does not share epochs.
         trained: The most recent ranges that this learner has trained on, for its heartbeats.
         is_miscounted: Whether the loader has drawn far more or fewer rows than `epochs_per_step` implies.
@@ -84,7 +86,7 @@ class RowQueue:
     """
 
     def __init__(self) -> None:
-        self.epochs_per_step, self.accumulation_steps = 0.0, 1
+        self.epochs_per_step, self.accumulation_steps, self.mean_accumulation = 0.0, 1, 1.0
         self.assignment: Assignment | None = None
         self.trained: tuple[Range, ...] = ()
         self.is_miscounted = False
@@ -95,7 +97,8 @@ class RowQueue:
         self._micro_batches: int | None = None
         """The number of micro-batches in the current step, once the script has asked for it."""
         self._is_step_sized = False
-        self._trained_micro_batches = 0
+        self._full_steps = 0.0
+        """The sum of `batch_share` over all steps."""
         self._step_rows: int | None = None
         """The exact number of drawn rows in the current step, if the sampler knows it."""
         self._largest_step = self._skipped = 0
@@ -158,8 +161,8 @@ class RowQueue:
 
     @property
     def batch_share(self) -> float:
-        """The part of the script's batch in the current step."""
-        return self._micro_batches / self.accumulation_steps if self._micro_batches else 1.0
+        """The part of the script's mean batch in the current step."""
+        return min(1.0, self._micro_batches / self.mean_accumulation) if self._micro_batches else 1.0
 
     def size_step(self, batch_index: int) -> int:
         """Return the number of micro-batches in the current step. See Session.accumulation_steps()."""
@@ -167,11 +170,12 @@ class RowQueue:
             current = self._micro_batches or self.accumulation_steps
             if self.assignment is None or self._is_step_sized or not self.divides_batch:
                 return current
-            exact = self.accumulation_steps * self.assignment.share
-            wanted = max(1, math.floor(exact + 0.5))
-            is_too_far = self.assignment.speedup and abs(exact - current) > ACCUMULATION_TOLERANCE
-            if is_too_far and batch_index % wanted == 0:
-                current = wanted
+            share = self.assignment.share
+            exact = self.accumulation_steps if share == 1 else share * self.mean_accumulation
+            if self.assignment.speedup and abs(exact - current) > ACCUMULATION_TOLERANCE:
+                wanted = whole_micro_batches(exact)
+                nearest_first = range(wanted, current, 1 if wanted < current else -1)
+                current = next((size for size in nearest_first if batch_index % size == 0), current)
             # A loop that has resumed in mid-epoch may start at an index that suits neither number.
             self._micro_batches, self._is_step_sized = math.gcd(current, batch_index), True
             return self._micro_batches
@@ -184,13 +188,12 @@ class RowQueue:
     def count_step(self) -> None:
         """Mark the rows of one optimizer step as trained."""
         with self._lock:
-            steps_before = self._trained_micro_batches / self.accumulation_steps
-            self._trained_micro_batches += self._micro_batches or self.accumulation_steps
-            steps, self._is_step_sized = self._trained_micro_batches / self.accumulation_steps, False
+            steps_before, self._is_step_sized = self._full_steps, False
+            self._full_steps += self.batch_share
             if self.assignment is None:
                 return
             self._learners += (self.assignment.state.learners - self._learners) / SMOOTHING_STEPS
-            count = round_up(steps * self._batch) - round_up(steps_before * self._batch)
+            count = round_up(self._full_steps * self._batch) - round_up(steps_before * self._batch)
             if self._step_rows is not None:
                 count, self._step_rows = min(self._step_rows, len(self._drawn)), None
             drawn = [self._drawn.popleft() for _ in range(min(count, len(self._drawn)))]
@@ -206,6 +209,8 @@ class RowQueue:
         `drop_last` or rounding makes an epoch fall short by about one step, and the run must not take more steps for
         that. A larger shortfall means that `steps_per_epoch` is too low, and would skip the user's data.
         """
+        if self.batch_share < 1:
+            return 0  # divided steps do not fit an epoch evenly, so the loader's last one may be short by any amount
         self._largest_step = max(self._largest_step, drawn)
         allowed = min(missing, self._largest_step + 1 - self._skipped)  # a fractional batch rounds up by one row
         self._skipped += allowed

@@ -275,10 +275,10 @@ class SyncerCore:
 
     def _start(self, starters: list[Hello], now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
-        length, count = run_length(starters), len(starters)
+        compensation = self.settings.compensation
+        length, count = run_length(starters, compensation), len(starters)
         self.loss_should_fall = starters[0].loss_should_fall
         announces_length = length.steps > 0 or self.steps == 0
-        compensation = self.settings.compensation
         job = Job.of(length, compensation)
         declared = length.steps if job is None else job.global_steps(count, compensation)
         self._fix_length(declared, shares_epochs=job is not None)
@@ -290,7 +290,7 @@ class SyncerCore:
             message = length.describe(self.steps, count)
         if announces_length:
             self.actions.event("run_length", steps=self.steps, message=message)
-            if differ_in_rows(starters) and self.config.open_length and self.config.task is None:
+            if differ_in_rows(starters, compensation) and self.config.open_length and self.config.task is None:
                 self.leader.warn_about_model("dataset_size_differs", describe_datasets(starters))
         for hello in starters:
             self._hello(hello, now, real)

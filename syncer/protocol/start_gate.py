@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...common.config import ScriptLength, SyncerConfig
+from ...common.config import Compensation, ScriptLength, SyncerConfig
+from ...common.epochs import Job
 from ...common.net.messages import Hello, Who
 from ...common.printable import first_names
 from ..rounds.membership import HASH_SITE, PRIVATE_SITE, REMEMBERED, SHARED_SITE, SILENCE_SECONDS
@@ -31,9 +32,9 @@ def site_of(hello: Hello) -> str:
     return HASH_SITE + hello.data_hash if hello.data_hash and hello.dataset_size else SHARED_SITE
 
 
-def differ_in_rows(starters: Sequence[Hello]) -> bool:
+def differ_in_rows(starters: Sequence[Hello], compensation: Compensation) -> bool:
     """Return whether learners that would share epochs have datasets of different lengths."""
-    return len({hello.dataset_size for hello in starters if length_of(hello).is_shared} - {0}) > 1
+    return len({hello.dataset_size for hello in starters if Job.of(length_of(hello), compensation)} - {0}) > 1
 
 
 def describe_datasets(starters: Sequence[Hello]) -> str:
@@ -45,12 +46,12 @@ def describe_datasets(starters: Sequence[Hello]) -> str:
     )
 
 
-def run_length(starters: Sequence[Hello]) -> ScriptLength:
+def run_length(starters: Sequence[Hello], compensation: Compensation) -> ScriptLength:
     """Return the run's length: that of the first learner's script, or of the largest site's if the data differs."""
     lengths = [length_of(hello) for hello in starters]
     if all(length.shared_data for length in lengths):
         has_several_datasets = len({site_of(hello) for hello in starters} - {SHARED_SITE}) > 1
-        if not (has_several_datasets or differ_in_rows(starters)):
+        if not (has_several_datasets or differ_in_rows(starters, compensation)):
             return lengths[0]
         lengths = [length._replace(shared_data=False) for length in lengths]
     declared = [length for length in lengths if length.steps] or lengths
@@ -119,7 +120,7 @@ class StartGate:
         has_own_length = first.steps > 0 or first.in_epochs
         if count < max(expected, config.settings.quorum if has_own_length else 0):
             return EXPECTED_SECONDS
-        depends_on_peers = first.is_shared or (first.steps > 0 and not first.shared_data)
+        depends_on_peers = Job.of(first, config.settings.compensation) or (first.steps > 0 and not first.shared_data)
         may_gather = config.open_length and depends_on_peers and not expected and count < REMEMBERED
         return GATHER_SECONDS if may_gather else 0.0
 

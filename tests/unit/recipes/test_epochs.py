@@ -68,6 +68,15 @@ def test_learners_share_the_rows(rows: int, epochs: float) -> None:
     assert epochs * rows <= visits.total() <= epochs * rows + len(team) * 2 * TASK.sequences_per_step
 
 
+@pytest.mark.parametrize("rows", [5, 9, 13])
+def test_epochs_that_end_with_a_short_step_are_divided_without_missed_or_extra_rows(rows: int) -> None:
+    run = Run(2)
+    team = [add(run, rows, epochs=40) for _ in range(2)]
+    run.finish(*run.learners)
+    visits = Counter(row for seen in team for row in seen.rows)
+    assert 40 <= min(visits.values()) <= max(visits.values()) <= 44
+
+
 @pytest.mark.parametrize(("compensation", "batch", "rate"), [("passes", 4, 1.0), ("batch", 2, 1 - 90 / 400)])
 def test_the_batch_and_the_rate_follow_the_runs_compensation(compensation: str, batch: int, rate: float) -> None:
     run = Run(2, compensation=compensation)

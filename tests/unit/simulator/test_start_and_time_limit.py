@@ -71,7 +71,7 @@ def test_a_run_ends_on_time_with_its_rate_decayed(length: ScriptLength, seconds:
     assert 80 < finish(run) - min(home) <= 90
     for rates, step_seconds in zip((home, cloud), seconds, strict=True):
         assert rates[min(rates)] == 1
-        slope = (2 if length.is_shared else 1) / 80  # two learners that share epochs decay in half of the time
+        slope = (2 if length.in_epochs else 1) / 80  # two learners that share epochs decay in half of the time
         assert 0 < rates[max(rates)] < slope * step_seconds
     assert run.rounds.ending.ended_early == OUT_OF_TIME
     assert not run.network.syncer.end_of_run.missing_work
