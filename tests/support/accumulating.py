@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ import torch
 import transformers
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
+from waiting import pace
 
 ACCUMULATION, STEPS, MICRO_BATCH_SECONDS = 6, 500, 0.02
 ROWS: Any = [{"x": torch.tensor([float(row)])} for row in range(ACCUMULATION * STEPS)]
@@ -28,7 +28,7 @@ class Model(pl.LightningModule):  # type: ignore[misc]
         self.micro_batches = 0
 
     def forward(self, x: Tensor) -> dict[str, Tensor]:
-        time.sleep(MICRO_BATCH_SECONDS)
+        pace(MICRO_BATCH_SECONDS)
         self.micro_batches += 1
         return {"loss": self.weight.sum() + 0 * x.sum()}
 

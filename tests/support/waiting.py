@@ -28,6 +28,11 @@ def wait_for(predicate: Callable[[], T], what: str, seconds: float = 30, *, paus
         time.sleep(pause_seconds)
 
 
+def pace(seconds: float) -> None:
+    """Stand in for a computation of this length, where the speed of a learner matters."""
+    time.sleep(seconds)
+
+
 def with_growing_timeout(check: Callable[[float], object]) -> None:
     """Call `check(timeout_seconds)` with a timeout that doubles until the check passes.
 

@@ -53,7 +53,7 @@ def intervals_of(run: VirtualRun) -> list[int]:
     return intervals
 
 
-@pytest.mark.parametrize(("steps", "learners", "expected"), [(100, 2, 12), (720, 2, 18), (1000, 2, 24), (200, 1, 24)])
+@pytest.mark.parametrize(("steps", "learners", "expected"), [(100, 2, 4), (720, 2, 18), (1000, 2, 24), (200, 1, 24)])
 def test_fast_links_get_24_steps_or_fewer_in_a_short_run_of_several(steps: int, learners: int, expected: int) -> None:
     outcome = cluster(steps, learners=learners).run()
     assert outcome.metrics.sync_every == expected

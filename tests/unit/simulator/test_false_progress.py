@@ -24,7 +24,7 @@ def finished_after_a_lie(length: ScriptLength, **claims: Any) -> Run:
         assert liar.heartbeat is not None
         run.network.syncer.receive(replace(liar.heartbeat, **claims), run.network.now, run.network.now)
 
-    run = Run(2, storage=VirtualStorage(0.01))
+    run = Run(2, storage=VirtualStorage(0.01), sync_every=12)  # shorter deltas are rescaled, which blurs the count
     for name in "ab":
         run.add(name, length, Learner.train)
     run.network.at(2.5, lie)

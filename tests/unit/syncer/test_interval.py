@@ -34,7 +34,8 @@ def test_fast_links_get_the_shortest_interval_unless_merges_overwrite_work() -> 
 
 
 def test_the_default_never_uses_more_traffic_than_its_run_length_calls_for() -> None:
-    assert [choose(4, sync_every=ADAPTIVE, steps=steps).sync_every for steps in (50, 720, 10**9)] == [12, 18, 24]
+    intervals = [choose(4, sync_every=ADAPTIVE, steps=steps).sync_every for steps in (50, 200, 300, 720, 10**9)]
+    assert intervals == [4, 8, 12, 18, 24]
     assert choose(1, {"download": 42}, sync_every=ADAPTIVE).sync_every == 84
     assert choose(7, {"download": 42}, sync_every=ADAPTIVE).sync_every == 24
 
