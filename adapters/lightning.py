@@ -427,9 +427,10 @@ def _has_fresh_workers(loader: Any, trainer: Trainer) -> bool:
 
 
 def _divisible_accumulation(trainer: Trainer) -> int:
-    """Return the Trainer's gradient accumulation, or 1 if something else controls it."""
+    """Return the Trainer's gradient accumulation, or 1 if it must not change."""
     is_fixed = trainer.strategy.handles_gradient_accumulation or _callbacks(trainer, "GradientAccumulationScheduler")
-    return 1 if is_fixed else int(trainer.accumulate_grad_batches)
+    has_only_short_steps = trainer.num_training_batches < trainer.accumulate_grad_batches  # Lightning scales those down
+    return 1 if is_fixed or has_only_short_steps else int(trainer.accumulate_grad_batches)
 
 
 def _reads_one_loader(trainer: Trainer) -> bool:

@@ -14,6 +14,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from ...common.config import ADAPTIVE, HYBRID_STEPS, MAX_SYNC_EVERY, USUAL_SYNC_EVERY, AdoptName, RunSettings
+from ...common.epochs import SHORT_JOB_STEPS
 from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, MIN_CYCLES, UPLINK_HEADROOM, describe_traffic
 from ...common.printable import first_names
 from .clock import Clock
@@ -123,7 +124,10 @@ def choose_sync_every(
     """
     weights, adopt = [learner.weight for learner in learners], settings.adopt
     needs = [max(each.min_sync_every, each.delay(fragments)) for each in learners]
-    is_alone = len(learners) == 1  # it has nothing to learn from frequent merges
+    # A lone learner has nothing to learn from frequent merges. But a short job could be over before a long cycle has
+    # ended and H can fall for a learner that joins.
+    is_short_job = settings.shares_epochs and settings.sync_every == ADAPTIVE and settings.steps <= SHORT_JOB_STEPS
+    is_alone = len(learners) == 1 and not is_short_job
     wanted = USUAL_SYNC_EVERY if is_alone else settings.min_sync_every
     shortest = math.ceil(min(MAX_SYNC_EVERY, max(wanted, syncer_steps)))
     # Rounds wait for these learners, so they could not keep to a shorter interval.

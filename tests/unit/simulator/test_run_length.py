@@ -45,8 +45,7 @@ def test_a_lone_learner_takes_exactly_its_steps(steps: int, seconds: float, paus
     ],
 )
 def test_epochs_over_shared_data_are_divided(options: dict[str, Any], shared: bool, steps: int, tmp_path: Path) -> None:
-    run = Run(tape=tmp_path, compensation="off", sync_every=12, **options)
-    length = script_length(None, 2, 80, shared_data=shared)
+    run, length = Run(tape=tmp_path, compensation="off", **options), script_length(None, 2, 80, shared_data=shared)
     for at, name in enumerate("abcd"):
         run.add(name, length, lambda me: me.train(0.05, pause=1.0), at)
     run.finish(*run.learners)
