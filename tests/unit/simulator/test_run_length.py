@@ -44,7 +44,11 @@ def test_a_lone_learner_takes_exactly_its_steps(steps: int, seconds: float, paus
         ({"learners": 4, "steps": 30}, True, 30),
     ],
 )
-def test_epochs_over_shared_data_are_divided(options: dict[str, Any], shared: bool, steps: int, tmp_path: Path) -> None:
+def test_epochs_over_shared_data_are_divided(
+    options: dict[str, Any], shared: bool, steps: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The lag of the progress depends on when heartbeats are sent, and announcing a new interval would shift them.
+    monkeypatch.setattr("decoupled_diloco.common.config.FAST_LINK_SYNC_EVERY", 12)
     run, length = Run(tape=tmp_path, compensation="off", **options), script_length(None, 2, 80, shared_data=shared)
     for at, name in enumerate("abcd"):
         run.add(name, length, lambda me: me.train(0.05, pause=1.0), at)
