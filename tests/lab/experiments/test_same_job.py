@@ -8,7 +8,7 @@ import pytest
 import torch
 from diloco_lab.cli.commands import run_command
 from diloco_lab.experiments.jobs import JOBS, Problem, TrainingJob
-from diloco_lab.experiments.same_job import Result, Trial, read_results, table
+from diloco_lab.experiments.same_job import Result, Trial, improvement_table, read_results, table, train
 from torch import nn
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -39,6 +39,17 @@ def test_the_table_compares_losses_only_on_the_same_seeds() -> None:
     losses = {Trial("job", "default", 2, 1): 1.0, Trial("job", "default", 2, 2): 3.0, Trial("job", "alone", 1, 2): 4.0}
     *_, row = table((trial, Result(loss, steps=1)) for trial, loss in losses.items()).splitlines()
     assert row == "| job | 2 | 2 | 2.000 | -25.0% (1 of the seeds) | not run |"
+
+
+def test_a_divided_batch_keeps_the_steps_and_the_loss_of_one_machine() -> None:
+    job = TrainingJob(separable, steps=60, batch_size=32, lr=1e-2, accumulation_steps=4)
+    alone, shared = (train(job, trial) for trial in (Trial("", "alone", 1, 1), Trial("", "default", 2, 1)))
+    assert (shared.loss, shared.steps, shared.rows) == pytest.approx((alone.loss, 60, 0.5), rel=0.05)
+
+
+def test_the_results_page_has_the_table_of_the_short_jobs() -> None:
+    page = (DOCS / "method" / "results.md").read_text("utf-8")
+    assert improvement_table(read_results(DOCS / "results" / "short-jobs.jsonl")) in page
 
 
 def test_the_results_page_has_the_table_of_the_published_rows() -> None:

@@ -15,7 +15,7 @@ from diloco_lab.experiments.runner import ResultsFile
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PAGES = [(DOCS / "method" / name).read_text(encoding="utf-8") for name in ("results.md", "departures.md")]
-PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - {"same-job"})
+PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - {"same-job", "short-jobs"})
 SECTIONS = [section for page in PAGES for section in page.split("\n## ") if "diloco-lab compare --suite " in section]
 DIFFERENCE = r"[+-]\d+\.\d%(?: \([+-][\d.]+ to [+-][\d.]+\))?"
 SPEEDUP = r"\d\.\dx(?: \([\d.]+ to [\d.]+\))?"
