@@ -50,7 +50,8 @@ class RunEpochs:
         # Between merges, the global weights do not change, so evaluations wait for the next one. Otherwise, equal
         # losses would trigger early stopping. A lone learner keeps the exact steps of its script.
         assignment = self._session._link.mailbox.rows.assignment  # noqa: SLF001
-        own_steps = 0 if assignment and assignment.speedup > 1 else local_steps - steps_before
+        has_peers = assignment is not None and assignment.speedup > 1
+        own_steps = 0 if has_peers else local_steps - steps_before
         limit = self.steps if versions != versions_before else self._passed + own_steps
         previous, self._passed = self._passed, max(self._passed, min(self.step + ahead, self.steps - 1, limit))
         return range(previous + 1, self._passed + 1)

@@ -171,8 +171,10 @@ class RowQueue:
             if self.assignment is None or self._is_step_sized or not self.divides_batch:
                 return current
             share = self.assignment.share
-            exact = self.accumulation_steps if share == 1 else share * self.mean_accumulation
-            if self.assignment.speedup and abs(exact - current) > ACCUMULATION_TOLERANCE:
+            is_alone, has_lease = share == 1, self.assignment.speedup > 0
+            exact = self.accumulation_steps if is_alone else share * self.mean_accumulation
+            if has_lease and abs(exact - current) > ACCUMULATION_TOLERANCE:
+                # The new size must divide the index. From 15 toward 32, index 60 allows 30, so no long wait is needed.
                 wanted = whole_micro_batches(exact)
                 nearest_first = range(wanted, current, 1 if wanted < current else -1)
                 current = next((size for size in nearest_first if batch_index % size == 0), current)

@@ -120,7 +120,8 @@ class StartGate:
         has_own_length = first.steps > 0 or first.in_epochs
         if count < max(expected, config.settings.quorum if has_own_length else 0):
             return EXPECTED_SECONDS
-        depends_on_peers = Job.of(first, config.settings.compensation) or (first.steps > 0 and not first.shared_data)
+        is_shared = Job.of(first, config.settings.compensation) is not None
+        depends_on_peers = is_shared or (first.steps > 0 and not first.shared_data)
         may_gather = config.open_length and depends_on_peers and not expected and count < REMEMBERED
         return GATHER_SECONDS if may_gather else 0.0
 
