@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Literal
 
@@ -12,7 +10,6 @@ from decoupled_diloco.common.tensors.fragments import MergeKind
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.state.mailbox import Joined
 from decoupled_diloco.recipes.task import Task
-from decoupled_diloco.syncer.model import flatten
 
 from ..simulator.learners import TaskTrainee
 
@@ -27,18 +24,6 @@ class Ablation:
     """mean: the weighted mean for every tensor, instead of RDA where it applies."""
     moments: Moments = "fresh"
     """Optimizer state of a learner that returns: new, its own as of its failure, or a copy of a live peer's."""
-    strip_rows: int = 0
-    """Flatten in strips of this many rows, to imitate a wider model. 0 = as usual."""
-
-    @contextmanager
-    def applied(self) -> Iterator[None]:
-        """Apply `strip_rows` to all merges of this process."""
-        usual = flatten.STRIP_ROWS
-        flatten.STRIP_ROWS = self.strip_rows or usual
-        try:
-            yield
-        finally:
-            flatten.STRIP_ROWS = usual
 
 
 UNCHANGED = Ablation()

@@ -94,8 +94,6 @@ def _speedup(name: str) -> Suite:
         replace(diloco, name="DiLoCo with Nesterov momentum, M=4"),
         replace(four, name="Decoupled with H=24, M=4", settings=H_24),
         replace(four, name="Decoupled without flattening, M=4", settings=NOT_FLATTENED),
-        # A matrix of width 2048 is flattened in four strips.
-        replace(four, name="Decoupled in strips, M=4", variant=Ablation(strip_rows=MEDIUM.width // 4)),
     )
     return Suite(
         name=name,

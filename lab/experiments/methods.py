@@ -362,8 +362,7 @@ def _virtual_run(cell: Cell, settings: RunSettings, task: Task, model: nn.Module
         return model
 
     run = VirtualRun(store, trainee_of, (), on_time=partial(curve.advance, model=global_model))
-    with cell.variant.applied():
-        outcome = in_cluster(run, plan, failures).run()
+    outcome = in_cluster(run, plan, failures).run()
     names = ("uptime", "merge_participation", "useful_share", "tokens_merged", "merges", "cycles", "sync_every")
     metrics = {name: getattr(outcome.metrics, name) for name in names} | {
         "goodput": outcome.goodput,

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from concurrent.futures import Executor
+from functools import lru_cache
 
 import torch
 from torch import Tensor
@@ -21,9 +22,9 @@ from torch import Tensor
 from ...common.tensors.fragments import Fragment
 from .parallel import run_tasks
 
-STRIP_ROWS = 512
-"""A matrix is flattened in strips of at most this many rows, which bounds the cost per parameter at any width. A whole
-matrix of width 2048 would take ten times as long."""
+RANK = 64
+"""The number of leading directions of a matrix that are scaled one by one. The others share one factor, so the cost per
+parameter is the same at any width."""
 RIDGE = 1e-3
 """Added to each squared singular value, relative to their mean, so that rounding errors are not amplified."""
 FLAT_SPREAD = 1.3
@@ -65,50 +66,79 @@ def flatten_update(fragment: Fragment, delta: Tensor, gain: float, pool: Executo
         gain: The level to which the singular values of each hidden matrix are raised, relative to their RMS.
         pool: Threads that may share the work.
     """
-    strips: list[Tensor] = []
+    matrices: list[Tensor] = []
     for span in fragment.spans:
         update, method = delta[span.offset : span.stop].view(span.shape), span.tensor.merge
         if method == "lora":
             update.mul_(max(1.0, gain) ** LORA_EXPONENT)
-        elif method in ("hidden", "experts"):
-            for matrix in update.unbind() if method == "experts" else [update.flatten(1)]:
-                wide = matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T
-                strips += wide.tensor_split(math.ceil(len(wide) / STRIP_ROWS))
+        elif method == "hidden":
+            matrices.append(update.flatten(1))
+        elif method == "experts":
+            matrices += update.unbind()
 
-    def flatten_strips(first: int, last: int) -> None:
-        for strip in strips[first:last]:
-            _flatten(strip, gain)
+    def flatten_matrices(first: int, last: int) -> None:
+        for matrix in matrices[first:last]:
+            _flatten(matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T, gain)
 
-    run_tasks(flatten_strips, range(len(strips) + 1), pool)
+    run_tasks(flatten_matrices, range(len(matrices) + 1), pool)
 
 
-def _flatten(strip: Tensor, gain: float) -> None:
-    """Raise the singular values of `strip`, [rows, columns] with rows <= columns, to `gain` times their RMS."""
-    largest = max(-float(strip.min()), float(strip.max()))
+def _flatten(update: Tensor, gain: float) -> None:
+    """Raise the singular values of `update`, [rows, columns] with rows <= columns, to `gain` times their RMS.
+
+    A randomized range finder (Halko et al., arXiv 0909.4061, section 4) gives the `RANK` leading directions. The
+    remainder is scaled as a whole, so that the RMS of its singular values reaches the same level.
+    """
+    largest = max(-float(update.amin()), float(update.amax()))
     if not torch.finfo(torch.float32).tiny < largest < math.inf:  # the outer step reports values that are not finite
         return
-    rows = (strip / largest).float()  # so that the squares neither overflow nor underflow
-    gram = rows @ rows.T
-    if _spread(gram, columns=rows.shape[1]) < FLAT_SPREAD:
+    matrix = (update / largest).float()  # so that the squares neither overflow nor underflow
+    rows, columns = matrix.shape
+    # A single f32 norm of millions of elements is not accurate enough to subtract the leading directions from.
+    contiguous_dim = 1 if matrix.is_contiguous() else 0
+    mean_square = torch.linalg.vector_norm(matrix, dim=contiguous_dim).square().sum() / rows
+
+    probes = _probes(rows)
+    sketch = matrix @ (matrix.T @ probes) / mean_square
+    if _spread(sketch, probes, columns) < FLAT_SPREAD:
         return
+    basis = torch.linalg.qr(sketch).Q
+    leading = basis.T @ matrix
     try:
-        squares, vectors = torch.linalg.eigh(gram)
+        squares, vectors = torch.linalg.eigh(leading @ leading.T / mean_square)
     except torch.linalg.LinAlgError:  # type: ignore[attr-defined]
         return  # LAPACK may not converge if many eigenvalues are equal. RDA's result is still valid.
-    mean_square = squares.mean()
-    stretch = gain * (mean_square / (squares.clamp_min(0) + RIDGE * mean_square)).sqrt()
+
+    remaining = rows - len(squares)
+    remainder_factor = float(_factors((rows - squares.sum()) / remaining, gain)) if remaining else 1.0
+    # Scaling the whole matrix and then correcting its leading directions avoids forming the remainder.
+    correction = basis @ ((vectors * (_factors(squares, gain) - remainder_factor)) @ vectors.T)
+    torch.mul(matrix.addmm_(correction, leading, beta=remainder_factor), largest, out=update)
+
+
+def _factors(squares: Tensor, gain: float) -> Tensor:
+    """Return the factors that raise singular values to `gain`, from their squares. Both are in units of the RMS."""
     # Larger singular values are kept. On an easy task, a few directions carry all of the progress: lowering them to the
     # common level made the loss of examples/quickstart.py five times as high.
-    stretch.clamp_(min=1)
-    torch.mul((vectors * stretch) @ vectors.T @ rows, largest, out=strip)
+    return (gain / (squares.clamp_min(0) + RIDGE).sqrt()).clamp_min(1)
 
 
-def _spread(gram: Tensor, columns: int) -> float:
-    """Return how unequal the singular values of a matrix are, from its Gram matrix: 0 if equal, and about 1 for noise.
+@lru_cache(maxsize=32)
+def _probes(rows: int) -> Tensor:
+    """Return fixed random orthonormal vectors: f32, [rows, min(rows, RANK)]."""
+    generator = torch.Generator().manual_seed(0)
+    noise = torch.randn(rows, min(rows, RANK), generator=generator, dtype=torch.float32, device="cpu")
+    probes: Tensor = torch.linalg.qr(noise).Q
+    return probes
 
-    The variance of their squares is divided by the squared mean. For independent elements, that ratio is rows / columns
-    (the Marchenko-Pastur law), which is the unit of the result.
+
+def _spread(sketch: Tensor, probes: Tensor, columns: int) -> float:
+    """Estimate how unequal the singular values of a matrix are: 0 if they are equal, and about 1 for noise.
+
+    `sketch` is the Gram matrix times `probes`, divided by its mean eigenvalue. The mean squared distance between the
+    two is Hutchinson's estimate of the eigenvalues' relative variance. For independent elements, that variance is
+    rows / columns (the Marchenko-Pastur law), which is the unit of the result.
     """
-    rows = len(gram)
-    relative_variance = rows * float(torch.linalg.matrix_norm(gram) / gram.trace()) ** 2 - 1
+    rows, count = probes.shape
+    relative_variance = float((sketch - probes).square().sum()) / count
     return relative_variance * columns / rows

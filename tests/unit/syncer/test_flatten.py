@@ -13,7 +13,7 @@ from decoupled_diloco.common.errors import MergeFailed
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, MergeKind, Plan, TensorSpec
-from decoupled_diloco.syncer.model.flatten import flatten_update, gain_for
+from decoupled_diloco.syncer.model.flatten import RIDGE, flatten_update, gain_for
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from torch import Tensor
 
@@ -59,7 +59,7 @@ def test_a_convolution_is_one_matrix_and_each_expert_is_its_own() -> None:
     assert not experts[2].any()
 
 
-@pytest.mark.parametrize("shape", [(32, 32), (32, 256), (128, 64)])
+@pytest.mark.parametrize("shape", [(32, 32), (32, 256), (128, 64), (200, 1600)])
 @pytest.mark.parametrize("steps", [1, 24])
 def test_a_sum_of_orthogonal_steps_as_from_muon_is_kept(shape: tuple[int, int], steps: int) -> None:
     gradients = torch.stack([with_spectrum(*shape, seed)[0] for seed in range(steps)])
@@ -75,18 +75,30 @@ def test_other_tensors_are_not_flattened() -> None:
     assert distance(flattened(update, "lora"), 1.35 * update) < 0.01
 
 
-def test_a_wide_matrix_is_flattened_in_strips_with_the_same_bits_on_any_number_of_threads() -> None:
-    (top, flat_top), (bottom, flat_bottom) = with_spectrum(260, 640), with_spectrum(260, 640, seed=1)
-    alone = flattened(torch.cat([top, bottom]))
-    assert distance(alone, torch.cat([flat_top, flat_bottom])) < 0.01
+@pytest.mark.parametrize("shape", [(65, 200), (400, 640), (640, 400)])
+@pytest.mark.parametrize("scale", [1e-30, 1, 1e30])
+def test_a_wide_matrix_is_flattened_nearly_as_by_a_full_decomposition(shape: tuple[int, int], scale: float) -> None:
+    left, _, right = torch.linalg.svd(with_spectrum(*shape, seed=1)[0], full_matrices=False)
+    values = torch.ones(min(shape))
+    values[:8] = torch.tensor([200, 150, 100, 80, 60, 50, 20, 10])  # the last ones are below the level
+    factors = (2 / (values.square() / values.square().mean() + RIDGE).sqrt()).clamp_min(1)
+    assert distance(flattened(scale * left * values @ right), scale * left * (values * factors) @ right) < 0.02
+
+
+def test_the_result_has_the_same_bits_on_any_number_of_threads() -> None:
+    experts = torch.stack([with_spectrum(260, 640, seed)[0] for seed in range(4)])
+    alone = flattened(experts, "experts")
+    assert distance(experts, alone) > 0.3
     with ThreadPoolExecutor(3) as pool:
-        assert torch.equal(flattened(torch.cat([top, bottom]), pool=pool), alone)
+        assert torch.equal(flattened(experts, "experts", pool=pool), alone)
 
 
 @pytest.mark.parametrize(
     "update", [torch.ones(64, 64), torch.arange(64.0).outer(torch.arange(128.0).sin()), torch.eye(1, 4096).view(64, 64)]
 )
-def test_an_update_of_rank_one_is_kept(update: Tensor) -> None:
+@pytest.mark.parametrize("copies", [1, 8])
+def test_an_update_of_rank_one_is_kept(update: Tensor, copies: int) -> None:
+    update = update.tile(copies, copies)
     assert distance(flattened(update), update) < 1e-3
 
 
