@@ -46,8 +46,8 @@ def _parameter_count(_context: click.Context, _option: click.Parameter, text: st
 def plan(*, as_json: bool, **options: Any) -> None:
     """Recommend settings for your machines, and predict the run.
 
-    Prints the sync interval, each machine's merged share, join time and traffic, the syncer's memory and disk, the
-    duration, and anything that will not work. The results are estimates, and no weights are downloaded.
+    Prints the sync interval, each machine's merged share, join time and traffic, the syncer's merge time, memory and
+    disk, the duration, and anything that will not work. The results are estimates, and no weights are downloaded.
 
     Example: diloco plan --params 1e9 --step-seconds 2 --machines "3:rtt_ms=100,up_mbit=50,down_mbit=200 4:slowdown=2"
     """
@@ -63,7 +63,7 @@ def plan(*, as_json: bool, **options: Any) -> None:
         from ..monitor.plan.forecast import ASSUMED_TENSORS, forecast
 
     size = _trainable_size() if task.model else (round(request.params), ASSUMED_TENSORS)
-    result = forecast(request, *size)
+    result = forecast(request, *size, is_lora=bool(task.lora))
     echo(json_line(asdict(result)) if as_json else _describe(result, request))
 
 
@@ -113,6 +113,7 @@ def _describe(run: Forecast, request: PlanRequest) -> str:
             f"traffic   {describe_traffic(run.hourly_bytes_up, run.hourly_bytes_down)}",
             f"broker    needs {bit_rate(broker_mbit)} plus joins; in total {size(received)} in, {size(sent)} out",
             f"syncer    {memory}, up to {size(run.syncer_disk_bytes)} of storage",
+            f"merges    {run.merge_seconds:,g} s for the whole model, with --hub-cores {request.hub_cores}",
             "",
             table(["machine", "step", "merged share", "join", "total up", "total down"], rows),
             "",

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from decoupled_diloco.common.config import CodecName, Settings, setting
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import MAX_COUNT
-from decoupled_diloco.monitor.plan.request import MERGE_NS, Machine, parse_machines
+from decoupled_diloco.monitor.plan.request import FLATTEN_NS, MERGE_NS, Machine, PlanRequest, parse_machines
 
 MOST_LEARNERS, MOST_CHIPS, MOST_STEPS = 10_000, 10**9, 10**7
 MOST_SECONDS = 10**6
@@ -75,7 +75,7 @@ class ClusterPlan(Settings):
     machines: str = ""
     """Speeds and links of learners by number, such as "3:rtt_ms=200,up_mbit=10,down_mbit=50 4:slowdown=3".
     With life_steps=100, a learner is preempted every 100 steps and rejoins at once."""
-    merge_ns: float = setting(MERGE_NS, at_least=0, at_most=10**6)
+    merge_ns: float = setting((MERGE_NS + FLATTEN_NS) / PlanRequest.hub_cores, at_least=0, at_most=10**6)
     """Syncer merge time in nanoseconds per parameter (at least 1 ms per merge), as measured by `diloco-lab bench
     merge`. The default is for 4 learners on one core.
     """

@@ -35,12 +35,14 @@ from ...syncer.protocol.seeding import COPIES
 from ...syncer.protocol.write_ahead import MAX_BYTES_PER_PARAMETER, MIN_BYTES
 from ...syncer.rounds.interval import Choice, LearnerCost, choose_sync_every, syncer_steps
 from ...syncer.rounds.lead_times import covering
-from .request import MERGE_NS, NEAR_RTT_MS, Machine, PlanRequest
+from .request import FLATTEN_NS, MERGE_NS, NEAR_RTT_MS, Machine, PlanRequest
 
 ASSUMED_TENSORS = 96
 """Number of trainable tensors of a model of which only the size is known. It limits the number of fragments."""
 RECEIVED_PARAMETERS_PER_SECOND = 1e9
 """The highest rate at which the syncer can receive deltas (docs/method/performance.md)."""
+MAX_MERGE_CORES = 8
+"""One thread flattens each matrix, and a fragment of a large transformer has about this many."""
 JOIN_ROUND_TRIPS = 2.5
 """Network round trips that a join takes in addition to the model's download."""
 NOTABLE_SLOWDOWN = 1.2
@@ -83,6 +85,8 @@ class Forecast:
     hourly_bytes_down: int
     """Average upload and download of a learner that sends every requested delta: `needed_*_mbit` in Mbit/s, and
     `hourly_bytes_*` in bytes per hour."""
+    merge_seconds: float
+    """The time that the syncer takes to merge every fragment once."""
     syncer_memory_bytes: int
     syncer_min_memory_bytes: int
     """The memory that the syncer needs if it spills its state to disk."""
@@ -92,18 +96,21 @@ class Forecast:
     problems: list[str]
 
 
-def forecast(request: PlanRequest, parameters: int, tensors: int = ASSUMED_TENSORS) -> Forecast:
+def forecast(
+    request: PlanRequest, parameters: int, tensors: int = ASSUMED_TENSORS, *, is_lora: bool = False
+) -> Forecast:
     """Predict a run's sync interval, duration, traffic and resource needs, and list its problems.
 
     Args:
         request: The machines and the run's settings.
         parameters: Number of trainable parameters.
         tensors: Number of trainable tensors.
+        is_lora: Whether they form a LoRA adapter, which is not flattened.
 
     Raises:
         SettingError: No machine can join or stays long enough, or no sync interval fits into the run.
     """
-    setup = _Setup(request, parameters, tensors)
+    setup = _Setup(request, parameters, tensors, is_lora=is_lora)
     choice = setup.adaptive_choice()
     H = choice.sync_every if setup.settings.adapts else request.sync_every
     if setup.settings.adapts and max(request.steps, USUAL_SYNC_EVERY) < H:
@@ -131,6 +138,7 @@ def forecast(request: PlanRequest, parameters: int, tensors: int = ASSUMED_TENSO
         needed_down_mbit=mbit(run.needed_down),
         hourly_bytes_up=round(3600 * run.needed_up),
         hourly_bytes_down=round(3600 * run.needed_down),
+        merge_seconds=round(setup.merge_seconds, 3),
         syncer_memory_bytes=min_memory_bytes + state_bytes,
         syncer_min_memory_bytes=min_memory_bytes,
         syncer_disk_bytes=2 * setup.model_bytes + 4 * state_bytes + older_bytes + log_bytes,
@@ -167,8 +175,8 @@ class _Learner:
 class _Setup:
     """The payload sizes and machine speeds of a planned run, from which it computes suitable sync intervals."""
 
-    def __init__(self, request: PlanRequest, parameters: int, tensors: int) -> None:
-        self.parameters, self.tensors = parameters, tensors
+    def __init__(self, request: PlanRequest, parameters: int, tensors: int, *, is_lora: bool) -> None:
+        self.tensors = tensors
         self.settings = RunSettings.of(vars(request))
         self.learners = [_Learner.of(request, number, each) for number, each in enumerate(request.all_machines(), 1)]
         self.step_seconds = weighted_quantile(((m.step_seconds, 1 / m.step_seconds) for m in self.learners), 0.5)
@@ -179,6 +187,10 @@ class _Setup:
         self.update_bytes = CODECS[request.codec_down].most_bytes(length)
         self.receiving_steps = len(self.learners) * parameters / RECEIVED_PARAMETERS_PER_SECOND / self.step_seconds
         """Global steps that the syncer takes to receive one delta of every fragment from every learner."""
+        self.merge_cores = min(request.hub_cores, MAX_MERGE_CORES)
+        is_flattened = len(self.learners) > 1 and not is_lora
+        self.merge_seconds = (MERGE_NS + (FLATTEN_NS if is_flattened else 0)) * 1e-9 * parameters / self.merge_cores
+        self.merging_steps = self.merge_seconds / self.step_seconds
         # The plan also reports the adaptive choice for a run with a fixed H.
         self._adaptive = self.settings if self.settings.adapts else replace(self.settings, sync_every=ADAPTIVE)
         self._adaptive_fragments = min(self._adaptive.default_fragments, tensors)
@@ -199,7 +211,7 @@ class _Setup:
             name=learner.name,
             weight=step / learner.step_seconds,
             step=learner.step_seconds / step,
-            latency=(learner.rtt_seconds + self._merge_seconds(fragments)) / step,
+            latency=(learner.rtt_seconds + self.merge_seconds / fragments) / step,
             upload=self.delta_bytes / learner.up / step,
             download=self.update_bytes / learner.down / step,
         )
@@ -212,10 +224,7 @@ class _Setup:
 
     def sync_every_for_syncer(self) -> int:
         P = self._adaptive_fragments
-        return math.ceil(max(self.receiving_steps, syncer_steps(P, self._merge_seconds(P), 0, self.step_seconds)))
-
-    def _merge_seconds(self, fragments: int) -> float:
-        return MERGE_NS * 1e-9 * self.parameters / fragments
+        return math.ceil(max(self.receiving_steps, syncer_steps(P, self.merge_seconds / P, 0, self.step_seconds)))
 
 
 class _Prediction:
@@ -263,7 +272,7 @@ class _Prediction:
         """
         setup = self._setup
         upload_steps = setup.delta_bytes / (UTILIZATION * sum(m.up for m in self._costs)) / setup.step_seconds
-        return max(self.H, MIN_CYCLE_STEPS, upload_steps, setup.receiving_steps) / self.H
+        return max(self.H, MIN_CYCLE_STEPS, upload_steps, setup.receiving_steps, setup.merging_steps) / self.H
 
     def _preemption_slowdown(self) -> float:
         """Return the factor by which preemptions lengthen the run, judged by the learner that loses the least time."""
@@ -325,14 +334,25 @@ class _Prediction:
         if setup.receiving_steps > H:
             enough = setup.sync_every_for_syncer()
             yield f"the syncer cannot receive deltas this fast, so expect a longer run; use --sync-every {enough}"
+        elif problem := self._problem_of_merges():
+            yield problem
         if self._slowdown > NOTABLE_SLOWDOWN:
-            cause, remedy = "transfers or merges", "use faster links, or a larger --sync-every"
+            cause, remedy = "transfers or merges", "use faster links, more --hub-cores, or a larger --sync-every"
             if self._preemption_slowdown() > self._transfer_slowdown():
                 cause, remedy = "preempted machines to rejoin", "add a machine that is not preempted"
             yield f"rounds wait for {cause}, which makes the run at least {self._slowdown:.1f} times as long; {remedy}"
         for learner in setup.learners:
             if problem := self._problem_of(learner):
                 yield f"{learner.name} {problem}"
+
+    def _problem_of_merges(self) -> str:
+        setup, enough = self._setup, self._setup.sync_every_for_syncer()
+        raises_interval = setup.settings.adapts and USUAL_SYNC_EVERY < self.H <= enough
+        if not raises_interval and setup.merging_steps <= self.H:
+            return ""
+        cores_would_help = setup.merge_cores < MAX_MERGE_CORES and enough > math.ceil(setup.receiving_steps)
+        remedy = "give it more --hub-cores" if cores_would_help else "use larger batches"
+        return f"the syncer is the bottleneck, and needs --sync-every {enough}; to merge more often, {remedy}"
 
     def _problem_of(self, learner: _Learner) -> str:
         enough = self._setup.sync_every_for(learner)

@@ -12,9 +12,9 @@ MAX_VALUE = 10**6
 """Upper bound of every number that describes a machine."""
 NEAR_RTT_MS = 2.0
 """Round-trip time of a machine on the broker's network."""
-MERGE_NS = 7.5
-"""Nanoseconds per parameter to merge 4 int4 deltas, with the outer step and the encoding, as measured on one of two
-ordinary cores (2 learners: 6, 8: 11, 16: 21)."""
+MERGE_NS, FLATTEN_NS = 4.0, 11.0
+"""CPU nanoseconds per parameter to merge four int4 deltas, with the outer step and the encoding, and to flatten the
+result (docs/method/performance.md)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +66,8 @@ class PlanRequest(Settings):
     slowdown multiplies the step time. With life_steps=100, a machine is preempted every 100 steps and rejoins."""
     megabit: float = setting(0.0, at_least=0, at_most=MAX_VALUE)
     """Mbit/s in each direction of a link that --machines does not describe. 0 = no limit."""
+    hub_cores: int = setting(2, at_least=1, at_most=MAX_VALUE)
+    """CPU cores that are free for the syncer. Leave out those that a learner on the same machine keeps busy."""
     steps: int = setting(10_000, at_least=1, at_most=MAX_STEPS)
     """Length of the run in global steps."""
     sync_every: int = setting(ADAPTIVE, at_least=SHORTEST, at_most=MAX_SYNC_EVERY)

@@ -87,6 +87,24 @@ def test_a_fixed_interval_that_no_uplink_carries_slows_the_run_and_loses_work() 
     assert len(of_machines) == 2
 
 
+def test_a_hub_with_few_cores_is_named_as_the_bottleneck_of_a_large_model() -> None:
+    def large(**options: Any) -> Forecast:
+        return forecast(PlanRequest(step_seconds=2.0, **options), 7 * 10**9)
+
+    weak, strong, fixed = large(hub_cores=1), large(hub_cores=8), large(hub_cores=1, sync_every=24)
+    assert weak.merge_seconds == pytest.approx(8 * strong.merge_seconds)
+    assert (strong.sync_every, strong.problems) == (24, [])
+    assert weak.sync_every * 2.0 == pytest.approx(2 * weak.merge_seconds, rel=0.02), "merges take half of its time"
+    for plan in (weak, fixed):
+        assert_mentions(plan.problems[0], "syncer", "--hub-cores", f"--sync-every {weak.sync_every}")
+    assert fixed.seconds == pytest.approx(fixed.steps / 24 * fixed.merge_seconds, rel=0.01)
+
+
+def test_lora_and_a_lone_learner_are_planned_without_flattening() -> None:
+    lora = forecast(PlanRequest(step_seconds=0.2), PARAMETERS, is_lora=True)
+    assert lora.merge_seconds == planned(learners=1).merge_seconds < planned().merge_seconds / 2
+
+
 def test_a_run_that_is_slowed_by_preemptions_does_not_blame_its_transfers() -> None:
     plan = planned(sync_every=24, megabit=100, machines="1:life_steps=30 2:life_steps=30", learners=2)
     assert_mentions(plan.problems[0], "rounds", "preempted")

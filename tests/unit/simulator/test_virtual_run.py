@@ -16,7 +16,6 @@ from decoupled_diloco.common.errors import Diverged, Malformed, SettingError
 from decoupled_diloco.common.net.messages import Delta, Message, Plane
 from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.learner.state.mailbox import Arrival, Mailbox
-from decoupled_diloco.monitor.plan.request import MERGE_NS
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.syncer.rounds.types import Contribution
 from diloco_lab.simulator.failures import Stretch
@@ -324,13 +323,13 @@ def test_what_would_be_ignored_is_an_error(plan: ClusterPlan, failures: FailureM
 def test_merges_take_a_millisecond_for_a_small_model_and_their_rate_for_a_large_one() -> None:
     settings_ = RunSettings(steps=24, fragments=4)
 
-    def seconds(parameters: float, merge_ns: float = MERGE_NS) -> float:
+    def seconds(parameters: float, merge_ns: float = ClusterPlan.merge_ns) -> float:
         made = counting_run(settings_, int(parameters), TASK.tokens_per_step)
         in_cluster(made, ClusterPlan(cost_only=True, params=parameters, merge_ns=merge_ns), FailureModel())
         return made.merge_seconds
 
     assert seconds(1e5) == 0.001
-    assert seconds(4e9) == pytest.approx(1e9 * MERGE_NS * 1e-9)
+    assert seconds(4e9) == pytest.approx(1e9 * ClusterPlan.merge_ns * 1e-9)
     assert seconds(4e9, merge_ns=3.0) == pytest.approx(3.0)
 
 
