@@ -12,6 +12,7 @@ from statistics import fmean
 
 import torch
 from decoupled_diloco.common.process.signals import die_with
+from decoupled_diloco.common.tensors.fragments import ALIGN
 from decoupled_diloco.learner.session import Session, join
 from torch import nn
 
@@ -176,12 +177,16 @@ class LiveLearner:
 
     # --- steps -------------------------------------------------------------------------------------------------------
     def _step_with_pauses(self, session: Session, pause_seconds: float, window: Window) -> float:
-        """Update only the first matrix, which is cheap, and call step(). Returns the seconds spent in step()."""
-        first = next(self.model.parameters())
-        first.grad = torch.full_like(first, 1e-3)
+        """Change a few columns of every matrix, and call step(). Returns the seconds spent in step().
+
+        That is cheap here, but the syncer has as much to do as after real training: no block of the codec is zero, and
+        each delta has a stiff direction, so it is flattened.
+        """
+        columns = [weight.detach()[:, ::ALIGN] for weight in self.model.parameters()]
         inside = 0.0
         while window.is_open():
             time.sleep(pause_seconds)
+            torch._foreach_add_(columns, 1e-6)
             self.optimizer.step()
             began = time.perf_counter()
             session.step(tokens=BATCH)

@@ -52,6 +52,8 @@ class LiveBench(Settings):
     """Measurement time in seconds."""
     slow_ms: float = setting(0.0, at_least=0, at_most=10**6)
     """Extra milliseconds per step for the last learner. The results then cover only the other learners."""
+    flatten_gain: float = setting(RunSettings.flatten_gain, at_least=0, at_most=10)
+    """The syncer's --flatten-gain. 0 = merge without flattening."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
