@@ -12,6 +12,8 @@ import click
 
 Item = TypeVar("Item")
 
+_ALL_OPTIONS = "diloco.help_all"
+
 COMMANDS = {
     "Train": "up join invite learner stop",
     "Monitor a run": "dashboard status report doctor",
@@ -27,6 +29,11 @@ COMMON_OPTIONS = {
     "plan": "--model --params --step-seconds --learners --machines --megabit --steps",
 }
 """The options that each command's help lists first. Commands that are not named here have no sections."""
+SHORT_HELP = {
+    "up": """--via --advertise --host --wait-for --share-data --batch-sequences --sequence-length --inner-lr
+        --private-data --sync-every""",
+}
+"""These commands' `--help` lists only the common options and those named here. `--help-all` lists every option."""
 OPTIONS = {
     "Other machines": "--via --advertise --host --wait-for --share-data",
     "Training": """--task --data --init --seed --batch-sequences --sequence-length --inner-lr --inner-optimizer
@@ -85,6 +92,9 @@ class SectionedCommand(click.Command):
         if sections is None and self.name in COMMON_OPTIONS:
             sections = {"Common options": COMMON_OPTIONS[self.name], **OPTIONS}
         self.sections = sections or {}
+        if self.name in SHORT_HELP:
+            like_help: dict[str, Any] = {"is_flag": True, "is_eager": True, "expose_value": False}
+            self.params.append(click.Option(["--help-all"], callback=_show_all, help="Show all options.", **like_help))
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         if isinstance(self, click.Group):
@@ -94,5 +104,19 @@ class SectionedCommand(click.Command):
                 with formatter.section(title):
                     formatter.write_dl(rows)
         for title, options in option_sections(self, ctx).items():
-            with formatter.section(title):
-                formatter.write_dl([row for option in options if (row := option.get_help_record(ctx))], col_max=26)
+            if rows := [row for each in options if self._lists(each, ctx) and (row := each.get_help_record(ctx))]:
+                with formatter.section(title):
+                    formatter.write_dl(rows, col_max=26)
+
+    def _lists(self, option: click.Option, context: click.Context) -> bool:
+        if self.name not in SHORT_HELP or context.meta.get(_ALL_OPTIONS):
+            return True
+        listed = {"--help", "--help-all", *COMMON_OPTIONS[self.name].split(), *SHORT_HELP[self.name].split()}
+        return not listed.isdisjoint(option.opts)
+
+
+def _show_all(context: click.Context, _option: click.Parameter, is_given: object) -> None:
+    if is_given and not context.resilient_parsing:
+        context.meta[_ALL_OPTIONS] = True
+        click.echo(context.get_help())
+        context.exit()

@@ -425,3 +425,15 @@ def test_up_continues_from_an_orphans_file_only_with_the_runs_data(refuse: Refus
     prepared = prepare({"init": Path("orphan.safetensors"), "data": Path("book.txt"), "run": "old"})
     prepared.lock.close()
     assert (prepared.setup.settings, prepared.setup.task) == (RunSettings(run="old", steps=500, start_step=120), task)
+
+
+def test_the_help_of_up_is_short_and_leads_to_the_other_options(capsys: pytest.CaptureFixture[str]) -> None:
+    def listed(option: str) -> set[str]:
+        assert run_command(["up", option]) == 0
+        options, _, _ = capsys.readouterr().out.partition("Each option can")
+        return set(re.findall(r"^  (--[a-z-]+)", options, re.MULTILINE))
+
+    every, short = listed("--help-all"), listed("--help")
+    assert {"--learners", "--via", "--help-all"} <= short < every
+    assert len(short) <= 22
+    assert {"--outer-lr", "--storage", "--tape"} <= every - short

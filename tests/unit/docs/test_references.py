@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 from decoupled_diloco.cli.commands import group
-from decoupled_diloco.cli.help_sections import COMMANDS, COMMON_OPTIONS, OPTIONS
+from decoupled_diloco.cli.help_sections import COMMANDS, COMMON_OPTIONS, OPTIONS, SHORT_HELP
 from decoupled_diloco.common.registry.keys import RedisKeys
 from diloco_lab.cli.commands import group as lab
 from diloco_lab.cli.help_sections import GOODPUT_SECTIONS, RUN_SECTIONS
@@ -201,7 +201,7 @@ def test_every_page_is_in_the_navigation() -> None:
 
 def test_the_sections_of_the_help_name_existing_commands_and_options() -> None:
     assert set(" ".join(COMMANDS.values()).split()) <= set(group.commands)
-    for sections in (COMMON_OPTIONS, OPTIONS, GOODPUT_SECTIONS, RUN_SECTIONS):
+    for sections in (COMMON_OPTIONS, SHORT_HELP, OPTIONS, GOODPUT_SECTIONS, RUN_SECTIONS):
         assert set(" ".join(sections.values()).split()) <= options()
 
 
