@@ -46,7 +46,7 @@ class SharedBatches:
         self._chain = [original, *samplers_of(original)]
         self._block = max(getattr(each, "repeat_count", 1) for each in self._chain)
         """Consecutive batches that must stay together. GRPO generates once for each such block of TRL's sampler."""
-        self._batches = lru_cache(maxsize=2)(self._list)  # around the end of an epoch, a lease can span two
+        self._batches = lru_cache(maxsize=2)(self._list)  # around the end of an epoch, an assignment can span two
         self._pending: deque[int] = deque()
         """The number of positions in each batch that the loader has read, but no step has trained on."""
         self._trained_batches = self._spare_blocks = self._epoch = 0

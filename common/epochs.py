@@ -1,7 +1,7 @@
 """Epochs over shared data, as one sequence of rows that the learners work through together (docs/train/run-length.md).
 
 The rows of all epochs are numbered consecutively. With 1,000 rows, *position* 2,005 is the sixth row in the shuffled
-order of the third epoch. The syncer leases ranges of positions to the learners (syncer/rounds/shared_epochs.py), which
+order of the third epoch. The syncer assigns ranges of positions to the learners (syncer/rounds/shared_epochs.py), which
 report the ranges that they have trained on (learner/state/row_queue.py).
 
 Each of M learners trains on 1 / M of the rows, in smaller steps or in fewer. A short job divides its gradient
@@ -20,15 +20,15 @@ from .config import MAX_DATASET_SIZE, Compensation, ScriptLength
 
 Range = tuple[int, int]
 """A half-open range [start, stop) of positions in the sequence of all epochs' rows."""
-LEASED_RANGES, REPORTED_RANGES = 8, 32
-"""Limits per heartbeat: the syncer assigns a learner up to LEASED_RANGES ranges of dataset rows, and a learner reports
+ASSIGNED_RANGES, REPORTED_RANGES = 8, 32
+"""Limits per heartbeat: the syncer assigns a learner up to ASSIGNED_RANGES ranges of rows, and a learner reports
 the last REPORTED_RANGES ranges that it has trained on."""
 NOMINAL_BATCH = 1024
 """The batch size that is assumed, to measure progress, if a script does not declare its number of rows."""
-FREE_DIVISOR, STRETCH_EXPONENT = 2, 2 / 3
-"""The script's epochs are multiplied by (step divisor / FREE_DIVISOR) ** STRETCH_EXPONENT. Up to FREE_DIVISOR, none are
-added, because holding the peak learning rate is enough. The exponent is below 1, so that every added learner still
-shortens the run."""
+FREE_DIVISOR, EPOCH_FACTOR_EXPONENT = 2, 2 / 3
+"""The script's epochs are multiplied by (step divisor / FREE_DIVISOR) ** EPOCH_FACTOR_EXPONENT. Up to FREE_DIVISOR,
+none are added, because holding the peak learning rate is enough. The exponent is below 1, so that every added learner
+still shortens the run."""
 MAX_LEARNERS = 8
 """Cap on the number of learners for which --compensation adds passes or scales the learning rate."""
 SHORT_JOB_STEPS = 500
@@ -48,7 +48,7 @@ class Job(NamedTuple):
     """Rows in the dataset, or 0 if unknown. Row numbers then only measure progress, and select no data."""
     epochs: float
     total: int
-    """Number of rows (positions) in all epochs together."""
+    """Number of rows in all epochs together."""
     steps: int
     """Optimizer steps of the first learner's script when it runs alone."""
     accumulation_steps: int = 1
@@ -81,37 +81,37 @@ class Job(NamedTuple):
         """Convert a number of trained rows (`positions`) into completed optimizer steps of the job."""
         return positions * self.steps // self.total
 
-    def stretch(self, step_divisor: float, compensation: Compensation) -> float:
+    def epoch_factor(self, step_divisor: float, compensation: Compensation) -> float:
         """Return the factor by which to extend the epochs, if the steps would otherwise be divided by `step_divisor`.
 
-        >>> [round(Job(800, 1.0, 800, 100).stretch(divisor, "passes"), 2) for divisor in (1, 2, 3, 4, 8, 16)]
+        >>> [round(Job(800, 1.0, 800, 100).epoch_factor(divisor, "passes"), 2) for divisor in (1, 2, 3, 4, 8, 16)]
         [1.0, 1.0, 1.31, 1.59, 2.52, 2.52]
         """
         if self.keeps_steps:
             return max(1.0, step_divisor)
         if compensation == "off" or step_divisor <= FREE_DIVISOR:
             return 1.0
-        return math.pow(min(step_divisor, MAX_LEARNERS) / FREE_DIVISOR, STRETCH_EXPONENT)
+        return math.pow(min(step_divisor, MAX_LEARNERS) / FREE_DIVISOR, EPOCH_FACTOR_EXPONENT)
 
-    def step_divisor(self, starters: int) -> float:
-        """Return the global batch of `starters` equally fast learners, as a multiple of the script's batch."""
-        return starters * whole_micro_batches(self.accumulation_steps / starters) / self.accumulation_steps
+    def step_divisor(self, learners: int) -> float:
+        """Return the global batch of this many equally fast learners, as a multiple of the script's batch."""
+        return learners * whole_micro_batches(self.accumulation_steps / learners) / self.accumulation_steps
 
-    def global_steps(self, starters: int, compensation: Compensation) -> int:
-        """Return the run's length in global steps, if `starters` equally fast learners share the job."""
-        divisor = self.step_divisor(starters)
-        return round_up(self.steps * self.stretch(divisor, compensation) / divisor)
+    def global_steps(self, learners: int, compensation: Compensation) -> int:
+        """Return the run's length in global steps, if this many equally fast learners share the job."""
+        divisor = self.step_divisor(learners)
+        return round_up(self.steps * self.epoch_factor(divisor, compensation) / divisor)
 
-    def describe(self, starters: int, compensation: Compensation) -> str:
-        """Describe the run's length for the user, if `starters` learners share these epochs."""
+    def describe(self, learners: int, compensation: Compensation) -> str:
+        """Describe the run's length for the user, if this many learners share these epochs."""
         work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({self.steps} steps)"
-        steps = self.global_steps(starters, compensation)
-        stretch = self.stretch(self.step_divisor(starters), compensation)
+        steps = self.global_steps(learners, compensation)
+        epoch_factor = self.epoch_factor(self.step_divisor(learners), compensation)
         divides_batch, divides_steps = self.accumulation_steps > 1, steps < MOST_STEPS * self.steps
-        if starters == 1:
+        if learners == 1:
             text = f"the run has {work}, which any learners that join will share"
         else:
-            text = f"{starters} learners share {work}, about {steps} steps each"
+            text = f"{learners} learners share {work}, about {steps} steps each"
         if divides_batch:
             text += (
                 f"; they divide each step's batch by their speeds, into at most {self.accumulation_steps} parts "
@@ -121,8 +121,8 @@ class Job(NamedTuple):
             return f"{text}; more than {self.accumulation_steps} learners train on more data, but end no sooner"
         if compensation != "off" and (divides_steps or not divides_batch):
             text += "; to make up for the fewer steps, the learning rate then decays later"
-            if stretch > 1:
-                text += f", and they make up to {stretch * self.epochs:.3g} passes over the data"
+            if epoch_factor > 1:
+                text += f", and they make up to {epoch_factor * self.epochs:.3g} passes over the data"
             text += " (--compensation off prevents that)"
         if divides_steps and steps <= FEW_STEPS:
             text += "; a job this short has few merges and can end worse than on one machine, so train more epochs"
@@ -133,15 +133,15 @@ class JobState(NamedTuple):
     """How far the learners are through their shared epochs, and how --compensation adjusts the training for now."""
 
     done: int
-    """Progress in rows, out of `Job.total`. If the epochs are extended 1.5 times (`stretch`), 3 rows count as 2."""
-    unleased: int
+    """Progress in rows, out of `Job.total`. If the epochs are extended 1.5 times, 3 rows count as 2."""
+    unassigned: int
     learners: float
     """The effective number of learners for which the learning rate is scaled; 1 if they keep the script's steps."""
-    stretch: float
+    epoch_factor: float
     """The factor by which --compensation currently extends the script's epochs: at 1.5, two epochs become three."""
 
 
-class RowLease(NamedTuple):
+class AssignedRows(NamedTuple):
     """The ranges of dataset rows that the syncer has assigned to one learner to train on next."""
 
     name: str

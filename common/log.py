@@ -1,10 +1,10 @@
 """Structured event log of a process: one JSON line per event in a file, one short line on the terminal.
 
     log = get_logger("syncer")
-    log.info("delta_taken", fragment=3, learner="a", slot=41, seconds=0.018)
+    log.info("delta_taken", fragment=3, learner="a", round_id=41, seconds=0.018)
 
     {"ts":"2026-01-31T12:00:01.018Z","level":"info","process":"syncer","event":"delta_taken","fragment":3,...}
-    12:00:01 syncer delta_taken fragment=3 learner=a slot=41 seconds=0.018
+    12:00:01 syncer delta_taken fragment=3 learner=a round_id=41 seconds=0.018
 
 The terminal is rate-limited: it shows only a few of a frequent event, while the file has all of them. One event is
 always one line, whatever its names and values: control characters are escaped, and the JSON is pure ASCII that every

@@ -86,7 +86,7 @@ def announce_length(
     has_hash: bool,
 ) -> None:
     """Log the run's length, with a warning if the script implies a different one."""
-    learners = max(1, heartbeat.starters)
+    learners = max(1, heartbeat.initial_learners)
     if (budget := heartbeat.time_budget) is not None and not heartbeat.model_hash:
         left = format_duration(max(0.0, budget.max_seconds - budget.used_seconds))
         log.info("time_limit", learner=learner, message=f"the run ends within {left}, even if it has steps left")

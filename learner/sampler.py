@@ -24,9 +24,9 @@ class RunSampler(Sampler[int]):
 
     Args:
         rows: The length of the dataset.
-        queue: The learner's leased positions, or None to shuffle independently of the other learners.
+        queue: The learner's assigned positions, or None to shuffle independently of the other learners.
         run_seed: Seeds the order that all learners share.
-        own_seed: Seeds the order that this learner uses while it has no leased rows.
+        own_seed: Seeds the order that this learner uses while it has no assigned rows.
         rank: This process gets every `world_size`-th of the learner's rows, from this one on.
         world_size: The number of processes that split the learner's rows.
 
@@ -39,7 +39,7 @@ class RunSampler(Sampler[int]):
     ) -> None:
         self.is_shared = queue is not None
         self._rows, self._queue, self._rank, self._world_size = rows, queue, rank, world_size
-        # Around the end of an epoch, a lease can span two epochs.
+        # Around the end of an epoch, an assignment can span two epochs.
         self._order = lru_cache(maxsize=2)(partial(_permutation, rows, run_seed))
         self._own_rows = (int(row) for epoch in count() for row in _permutation(rows, own_seed, epoch))
         self._is_exhausted = False
@@ -57,7 +57,7 @@ class RunSampler(Sampler[int]):
         self._is_exhausted = True
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle this sampler as one that shuffles independently, because a copy cannot share the leased rows."""
+        """Pickle this sampler as one that shuffles independently, because a copy cannot share the assigned rows."""
         return partial(RunSampler, **self._seeds, rank=self._rank, world_size=self._world_size), (self._rows, None)
 
     def set_epoch(self, epoch: int) -> None:

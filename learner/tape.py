@@ -66,7 +66,7 @@ class LearnerTape:
         if reset:
             row["reset"] = True
         if answered:
-            row["captured"] = [[call.slot, call.attempt, call.fragment] for call in answered]
+            row["captured"] = [[call.round_id, call.attempt, call.fragment] for call in answered]
         self._writer.write("boundary", **row)
 
     def close(self, *, finished: bool) -> None:

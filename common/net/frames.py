@@ -166,13 +166,13 @@ HEADER_BYTES = 8192
 CALL_BYTES, NAMED_IN_CALL_BYTES, NAMED_IN_UPDATE_BYTES = 256, 96, 72
 """Upper bounds of encoded sizes, for computing how many learners fit into a message. A Call takes CALL_BYTES, plus
 NAMED_IN_CALL_BYTES for each learner that it lists. An Update takes NAMED_IN_UPDATE_BYTES for each contributor."""
-LEASE_BYTES = 224
-"""Upper bound of the bytes that one learner's assigned dataset rows (RowLease) take in a syncer's heartbeat."""
+ASSIGNMENT_BYTES = 224
+"""Upper bound of the bytes that one learner's `AssignedRows` take in a syncer's heartbeat."""
 
 
 def most_calls(fragments: int, learners: int) -> int:
     """Return how many pending delta requests (Calls) fit into a syncer's heartbeat, if each lists `learners` names."""
-    room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments - LEASE_BYTES * learners
+    room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments - ASSIGNMENT_BYTES * learners
     return max(0, min(MAX_CALLS, room // (CALL_BYTES + NAMED_IN_CALL_BYTES * learners)))
 
 
@@ -180,7 +180,7 @@ def most_learners(fragments: int, calls: int) -> int:
     """Return the most learners that a run's messages have room to list, with `calls` delta requests pending."""
     room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
     in_update = (MESSAGE_BYTES - CHUNK_BYTES - HEADER_BYTES) // NAMED_IN_UPDATE_BYTES
-    return max(1, min(in_update, (room - calls * CALL_BYTES) // (calls * NAMED_IN_CALL_BYTES + LEASE_BYTES)))
+    return max(1, min(in_update, (room - calls * CALL_BYTES) // (calls * NAMED_IN_CALL_BYTES + ASSIGNMENT_BYTES)))
 
 
 def chunk_count(size: int, chunk_bytes: int | None = None) -> int:

@@ -19,13 +19,13 @@ from ..config import (
     MAX_TENSORS,
     NAME_PATTERN,
 )
-from ..epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Range, RowLease
+from ..epochs import ASSIGNED_RANGES, REPORTED_RANGES, AssignedRows, Job, JobState, Range
 from ..errors import Malformed
 from ..hardware import ALL_CORES, Hardware
 from ..model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 22
+PROTOCOL = 23
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -65,7 +65,7 @@ EvaluationRow = tuple[str, int, float, tuple[int, ...]]
 """One evaluation result: (metric name, global step, loss, version of each fragment of the evaluated model)."""
 LAST_DELTA = 0
 """The value of `Delta.attempt` that marks a delta that a leaving learner sends unasked. Such a delta belongs to no
-round, so its `slot` field holds the fragment's index."""
+round, so its `round_id` field holds the fragment's index."""
 EVERYONE = "_"
 """The `name` of a broadcast Update. No learner can have this name."""
 Who = tuple[str, int]
@@ -337,7 +337,7 @@ class Call(Message, kind="call"):
     """Syncer -> all: requests a Delta of one fragment from each learner that has new training progress on it."""
 
     term: int = _f(_term)
-    slot: int = _f(_count)
+    round_id: int = _f(_count)
     t: int = _f(_count)
     """Global step at which the round begins."""
     fragment: int = _f(_fragment)
@@ -362,7 +362,7 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     t: int = _f(_count)
     steps: int = _f(_count)
     """T, the run's number of global steps; 0 until the first learner has determined it."""
-    starters: int = _f(_count, default=0)
+    initial_learners: int = _f(_count, default=0)
     """Number of learners at the start of the run; 0 until then."""
     pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     """The learner that sets the run's clock, if any: each of its optimizer steps counts as one global step."""
@@ -371,9 +371,11 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
         default=None,
     )
     job_state: JobState | None = _f(_or_none(_record(JobState, _count, _count, _real(1), _real(1))), default=None)
-    leases: tuple[RowLease, ...] = _f(
+    assignments: tuple[AssignedRows, ...] = _f(
         _list(
-            _record(RowLease, _name, _incarnation, _real(1, MAX_COUNT), _list(_range, LEASED_RANGES), _real(0, 1)),
+            _record(
+                AssignedRows, _name, _incarnation, _real(1, MAX_COUNT), _list(_range, ASSIGNED_RANGES), _real(0, 1)
+            ),
             10_000,
         ),
         default=(),
@@ -494,7 +496,7 @@ class Welcome(Identified, kind="welcome"):
     """Identifies the checkpoint from which the run's first learner loaded the initial weights."""
     missing: tuple[int, ...] = _f(_list(_fragment, MAX_FRAGMENTS), default=())
     """With verdict seed: the fragments of the initial model that remain to be uploaded. The index after the last
-    fragment stands for the static (untrained) tensors."""
+    fragment stands for the static tensors."""
     countdown: int = _f(_count, default=0)
     """With verdict wait: a progress value, such as the chunks left to seed. Each change restarts the join timeout."""
 
@@ -516,7 +518,7 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """Learner -> syncer, each second: its progress, speed and fragment versions. Counters run from its start."""
 
     term: int = _f(_term)
-    """Term (leadership number) of the syncer that last admitted this learner."""
+    """Term of the syncer that last admitted this learner."""
     local_steps: int = _f(_count)
     tokens: int = _f(_count)
     step_seconds: float = _f(_seconds)
@@ -552,11 +554,11 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     batches: tuple[int, ...] = _f(_list(_whole(0, 2**32 - 1), FINGERPRINTED_BATCHES), default=())
     """Fingerprints of the learner's first batches, which reveal learners that train on identical batches."""
     trained: tuple[Range, ...] = _f(_list(_range, REPORTED_RANGES), default=())
-    """The most recent ranges of leased dataset rows that the learner has trained on."""
+    """The most recent ranges of assigned dataset rows that the learner has trained on."""
     order: int = _f(_count, default=0)
-    """A checksum of the script's first epoch of batches, if the leased positions refer to those; otherwise 0."""
+    """A checksum of the script's first epoch of batches, if the assigned positions refer to those; otherwise 0."""
     awaits_rows: bool = _f(_flag, default=False)
-    """Whether the learner is idle because it has used up its leased dataset rows, and waits for more."""
+    """Whether the learner is idle because it has used up its assigned dataset rows, and waits for more."""
     scales_lr: bool = _f(_flag, default=False)
     """Whether the learner's script uses the learning rate that is scaled for shared epochs."""
     peak_lr: float = _f(_real(0, MAX_LR), default=0.0)
@@ -621,7 +623,7 @@ class Fetch(Identified, kind="fetch"):
     """The requested payload. update: the Update to `version` if it is still kept, otherwise a keyframe. keyframe: the
     fragment's current f32 values. data: the shared dataset, for which only `name` and `chunks` matter."""
     fragment: int = _f(_fragment)
-    """Index of the requested fragment. The index after the last fragment requests the static (untrained) tensors."""
+    """Index of the requested fragment. The index after the last fragment requests the static tensors."""
     version: int = _f(_version)
     """The requested version; a keyframe of a newer version may be sent instead."""
     chunks: tuple[int, ...] = _f(_list(_whole(0, 2**22), FETCH_WINDOW))
@@ -631,7 +633,7 @@ class Fetch(Identified, kind="fetch"):
 class Delta(Upload, kind="delta"):
     """Learner -> syncer: the outer gradient of one fragment, and the interval of the learner's work that it covers."""
 
-    slot: int = _f(_count)
+    round_id: int = _f(_count)
     attempt: int = _f(_whole(LAST_DELTA))
     base_version: int = _f(_version)
     """The version from which the delta is measured."""
@@ -647,7 +649,7 @@ class Delta(Upload, kind="delta"):
 
 @dataclass(frozen=True, kw_only=True)
 class Receipt(Identified, kind="receipt"):
-    """Syncer -> one learner: lists an upload's missing chunks or, if there are none, settles (ends) the upload."""
+    """Syncer -> one learner: lists an upload's missing chunks or, if there are none, ends the upload."""
 
     term: int = _f(_term)
     for_metrics: bool = _f(_flag, default=False)
@@ -666,7 +668,7 @@ class Update(Chunked, kind="fragment"):
     name: str = _f(_receiver, default=EVERYONE)
     """The receiver that has requested this chunk with a Fetch, or EVERYONE for a broadcast."""
     term: int = _f(_term)
-    slot: int = _f(_count)
+    round_id: int = _f(_count)
     t: int = _f(_count)
     """Global step at the merge."""
     version: int = _f(_version)
@@ -688,7 +690,7 @@ class Update(Chunked, kind="fragment"):
 class Keyframe(Chunked, kind="keyframe"):
     """Syncer -> one requester: a fragment's complete f32 values, for a receiver that joins or has fallen behind.
 
-    The index after the last fragment carries the static (untrained) tensors as raw bytes.
+    The index after the last fragment carries the static tensors as raw bytes.
     """
 
     name: str = _f(_name)
@@ -714,7 +716,7 @@ class DataChunk(Chunked, kind="data"):
 class Seed(Upload, kind="seed"):
     """Chosen learner -> syncer: one fragment of the run's initial model, in f32.
 
-    The index after the last fragment carries the static (untrained) tensors as raw bytes.
+    The index after the last fragment carries the static tensors as raw bytes.
     """
 
     digest: str = _f(_digest)

@@ -76,7 +76,7 @@ class Registry:
         self._put(self._keys.fragments, {str(int(fragment)): merged_at})
 
     def write_term(self, term: int) -> None:
-        """Publish this syncer's term (leadership number). All writes pause while Redis has a newer syncer's term."""
+        """Publish this syncer's term. All writes pause while Redis has a newer syncer's term."""
         self._put(self._keys.term, {"term": term})
 
     def forget_learner(self, name: str) -> None:
@@ -114,7 +114,7 @@ class Registry:
         return RegistryContent(values=values, events=events, event_count=event_count, history=history)
 
     def stored_term(self) -> int:
-        """Return the syncer's term (leadership number) in Redis; 0 if there is none, or no reply within a second."""
+        """Return the syncer's term in Redis; 0 if there is none, or no reply within a second."""
         return parse_counter(self._read(lambda view: view.read([("get", self._keys.term)])[0]))
 
     def stored_step(self) -> int:

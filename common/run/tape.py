@@ -22,7 +22,7 @@ from ..errors import SettingError, TapeError
 from ..log import get_logger
 from ..net.messages import Who
 
-VERSION = 8
+VERSION = 9
 """Version of the tape format; others are refused. Increase it when events, settings or the merge arithmetic change."""
 FOLDER = "tape"
 """The tape's folder inside a run's folder, with `diloco up --tape`."""

@@ -168,7 +168,7 @@ class Layout:
 
     @cached_property
     def static_dtypes(self) -> str:
-        """One letter for the dtype of each static (untrained) f32, bf16 or f16 tensor. Learners may differ in these."""
+        """One letter for the dtype of each static f32, bf16 or f16 tensor. Learners may differ in these."""
         return "".join(DTYPE_LETTERS.get(t.dtype, "") for t in self.static)
 
     def with_static_dtypes(self, letters: str) -> Layout:
@@ -347,7 +347,7 @@ class Plan:
 
     @property
     def static_index(self) -> int:
-        """The fragment index that stands for the untrained (static) tensors in messages: one past the last fragment."""
+        """The fragment index that stands for the static tensors in messages: one past the last fragment."""
         return self.P
 
     @cached_property

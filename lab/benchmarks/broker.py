@@ -144,7 +144,7 @@ def _message(size: int, version: int = 2) -> Update:
     return Update(
         run="run",
         term=1,
-        slot=1,
+        round_id=1,
         t=1,
         fragment=3,
         version=version,

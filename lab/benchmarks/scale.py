@@ -32,12 +32,12 @@ from .timing import cpu_seconds
 FRAGMENTS = 10
 LARGE = 1000
 """From this size on, in millions of parameters, only the first learner count is measured."""
-WARM_UP_SLOTS = FRAGMENTS + 2
+WARM_UP_ROUNDS = FRAGMENTS + 2
 """Merges before the measured ones. A fragment's first merge also allocates its error feedback."""
 MEASURED_SECONDS = 2.0
 """Minimum measurement time. At least one full synchronization is measured."""
 PATIENCE_SECONDS = 600.0
-CHECKPOINT_SLOT = WARM_UP_SLOTS + FRAGMENTS + 3
+CHECKPOINT_ROUND = WARM_UP_ROUNDS + FRAGMENTS + 3
 """Shortly after the measured synchronization."""
 DISK_BYTES, RECOVERY_DISK_BYTES = 14, 35
 """Disk space per parameter that a run may need, without and with a recovery."""
@@ -119,7 +119,7 @@ def _measure(parameters: int, learners: int, memory_gb: float, *, recover: bool)
             *("--init", zeros),
             *("--memory-gb", memory_gb),
             *("--steps", 10**9),
-            *("--checkpoint-every", CHECKPOINT_SLOT if recover else 0),
+            *("--checkpoint-every", CHECKPOINT_ROUND if recover else 0),
             *("--max-lead", 0),
             *("--quorum", learners),
             *("--fragments", FRAGMENTS),
@@ -145,10 +145,10 @@ class _Run:
     def synchronize(self, seconds: float) -> dict[str, float]:
         """Measure whole synchronizations for at least `seconds`."""
         scripted = self._scripted
-        self._run_until(lambda: scripted.newest_slot >= WARM_UP_SLOTS)
-        first, began, cpu = scripted.newest_slot, time.perf_counter(), cpu_seconds(self._pid)
-        self._run_until(lambda: scripted.newest_slot >= first + FRAGMENTS and time.perf_counter() >= began + seconds)
-        syncs = (scripted.newest_slot - first) / FRAGMENTS
+        self._run_until(lambda: scripted.newest_round >= WARM_UP_ROUNDS)
+        first, began, cpu = scripted.newest_round, time.perf_counter(), cpu_seconds(self._pid)
+        self._run_until(lambda: scripted.newest_round >= first + FRAGMENTS and time.perf_counter() >= began + seconds)
+        syncs = (scripted.newest_round - first) / FRAGMENTS
         return {
             "seconds": (time.perf_counter() - began) / syncs,
             "syncer_cpu_seconds": (cpu_seconds(self._pid) - cpu) / syncs,
@@ -156,7 +156,7 @@ class _Run:
 
     def recover(self) -> dict[str, float]:
         """Merge every fragment during a checkpoint, then kill the syncer, recover it, and stop it with an export."""
-        last = self._scripted.last_slot = CHECKPOINT_SLOT + FRAGMENTS
+        last = self._scripted.last_round = CHECKPOINT_ROUND + FRAGMENTS
         self._run_until(lambda: len(self._events("merged")) > last and self._events("checkpoint"))
         row = {"checkpoint_seconds": self._events("checkpoint")[0]["seconds"]}
         versions = {event["fragment"]: event["version"] for event in self._events("merged")}
@@ -164,7 +164,7 @@ class _Run:
         os.kill(self._pid, signal.SIGKILL)
         self._processes.stop("syncer", PATIENCE_SECONDS)
         self._start()
-        self._scripted.last_slot = math.inf
+        self._scripted.last_round = math.inf
         self._run_until(lambda: self._events("merged"))
         row |= {"recovery_seconds": time.perf_counter() - began, "recovery_cpu_seconds": cpu_seconds(self._pid)}
         # The syncer itself checks each replayed version against its published digest.
@@ -190,8 +190,8 @@ class _Run:
         while not is_done():
             self._processes.check()
             self._scripted.take_turn()
-            if self._scripted.newest_slot != newest:
-                newest, deadline = self._scripted.newest_slot, time.perf_counter() + PATIENCE_SECONDS
+            if self._scripted.newest_round != newest:
+                newest, deadline = self._scripted.newest_round, time.perf_counter() + PATIENCE_SECONDS
             if time.perf_counter() > deadline:
                 raise DilocoError(f"the syncer merged nothing for {PATIENCE_SECONDS:g} s; lower --sizes")
 

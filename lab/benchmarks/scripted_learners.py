@@ -50,16 +50,16 @@ class ScriptedLearner:
         self._unsent: Delta | None = None
         self._started_at = time.monotonic()
         """The reported steps follow the clock, because the syncer checks step times against them."""
-        self._slot = 0
-        """The newest slot, which it reports as the global step. That is exact if H = P."""
+        self._round_id = 0
+        """The newest round, which it reports as the global step. That is exact if H = P."""
         self.has_joined = False
 
     def answer(self, call: Call, chunks: list[dict[str, Any]]) -> None:
         self._steps += 1
-        self._slot = max(self._slot, call.slot)
+        self._round_id = max(self._round_id, call.round_id)
         fields = self._me | {
             "term": call.term,
-            "slot": call.slot,
+            "round_id": call.round_id,
             "attempt": call.attempt,
             "fragment": call.fragment,
             "base_version": call.version,
@@ -104,7 +104,7 @@ class ScriptedLearner:
                 inner_seconds=0.0,
                 session_seconds=0.0,
                 since_first_step_seconds=0.0,
-                t=self._slot,
+                t=self._round_id,
             )
         )
 
@@ -114,9 +114,9 @@ class ScriptedLearners:
 
     def __init__(self, address: Address, run: str, plan: Plan, count: int) -> None:
         """`plan` must have equal fragments, since all answers share one payload. `count` must be at least 2."""
-        self.newest_slot = -1
-        """Newest slot called so far. All earlier slots are merged, except the open ones."""
-        self.last_slot = math.inf
+        self.newest_round = -1
+        """Newest round called so far. All earlier rounds are merged, except the open ones."""
+        self.last_round = math.inf
         """Later calls are not answered."""
         self._term, self._called = 0, dict[int, tuple[int, int]]()
         delta = torch.randn(plan.fragments[0].length, generator=torch.Generator().manual_seed(0)) * 1e-3
@@ -158,10 +158,10 @@ class ScriptedLearners:
             elif isinstance(message, Welcome):
                 self._learners[message.name].has_joined |= message.verdict == "welcome"
             for call in message.calls if isinstance(message, SyncerHeartbeat) else (message,):
-                if isinstance(call, Call) and self._called.get(call.fragment, (-1, 0)) < (call.slot, call.attempt):
-                    self._called[call.fragment] = call.slot, call.attempt
-                    self.newest_slot = max(self.newest_slot, call.slot)
-                    for learner in self._learners.values() if call.slot <= self.last_slot else ():
+                if isinstance(call, Call) and self._called.get(call.fragment, (-1, 0)) < (call.round_id, call.attempt):
+                    self._called[call.fragment] = call.round_id, call.attempt
+                    self.newest_round = max(self.newest_round, call.round_id)
+                    for learner in self._learners.values() if call.round_id <= self.last_round else ():
                         learner.answer(call, self._chunks)
         if not sum(learner.send(self._term) for learner in self._learners.values()):
             self._down.socket.poll(POLL_MS, zmq.POLLIN)

@@ -117,7 +117,7 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
     chunked: dict[str, Any] = {"fragment": P - 1, "crc": 2**31, "payload": b""}
     call = Call(
         **header,
-        slot=counter,
+        round_id=counter,
         t=counter,
         fragment=P - 1,
         version=counter,
@@ -141,7 +141,7 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
             codec_up.most_bytes(length),
             name=names[0],
             incarnation=2**52,
-            slot=counter,
+            round_id=counter,
             attempt=1,
             base_version=counter,
             tokens_from=2**30,
@@ -156,7 +156,7 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
         chunks(
             Update,
             codec_down.most_bytes(length),
-            slot=counter,
+            round_id=counter,
             t=counter,
             version=counter,
             base_version=counter,

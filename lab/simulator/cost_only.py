@@ -45,7 +45,7 @@ class CountingCore(VirtualCore):
                 name=self.me.name,
                 incarnation=self.me.incarnation,
                 term=call.term,
-                slot=call.slot,
+                round_id=call.round_id,
                 attempt=call.attempt,
                 fragment=fragment.index,
                 base_version=capture.base_version,

@@ -309,7 +309,7 @@ class VirtualNetwork:
                 self.vectors.popitem(last=False)
         self.syncer.merged(closed, result, self.now, self.merge_seconds)
         self._carry_out()
-        self._tick_by(self.now)  # the slot is free for another call now
+        self._tick_by(self.now)  # there is room for another call now
 
     # --- lines -------------------------------------------------------------------------------------------------------
     def connect(self, link: VirtualLink) -> None:

@@ -40,7 +40,7 @@ from .virtual_run import version_zero
 
 MAX_THREADS = 1024
 AnswerKey = tuple[str, int, int, int]
-"""(name, incarnation, slot, attempt)"""
+"""(name, incarnation, round_id, attempt)"""
 
 
 class ReplayedRounds:
@@ -145,7 +145,7 @@ class _Replay:
             self._context.add_version(p, PublicFragment(0, vector, digest(vector)))
         self._learners: dict[Who, _ReplayedLearner] = {}
         self._weightings: dict[int, Weighting] = {}
-        """Of each merge in flight, by slot."""
+        """Of each merge in flight, by round."""
 
     def run(self) -> ReplayResult:
         rows, decisions, merges, model_hash = self._tape.syncer.rows, 0, 0, ""
@@ -167,10 +167,10 @@ class _Replay:
             for action in actions:
                 if isinstance(action, Called):
                     call = self._replayed.rounds.wire_call(action.call)
-                    self._context.calls[call.slot, call.attempt] = call
+                    self._context.calls[call.round_id, call.attempt] = call
                 elif isinstance(action, ClosedRound):
                     members = self._replayed.rounds.members.by_name
-                    self._weightings[action.call.slot] = self._store.weigher.weigh(action.answers, members)
+                    self._weightings[action.call.round_id] = self._store.weigher.weigh(action.answers, members)
             if row["what"] == "final_model":
                 model_hash = self._check_end(number, row)
         return ReplayResult(
@@ -184,7 +184,7 @@ class _Replay:
     def _trained(self, number: int, row: Row) -> Contribution:
         """Add the values to a recorded delta, by training up to it. Unmerged deltas are returned without values."""
         taped: Contribution = arguments_of(row)["delta"]
-        key = (*taped.who, taped.slot, taped.attempt)
+        key = (*taped.who, taped.round_id, taped.attempt)
         is_needed = key in self._context.wanted or taped.is_last
         if row["result"] or not is_needed:
             return taped
@@ -219,8 +219,8 @@ class _Replay:
         return self._learners[who]
 
     def _replay_merge(self, number: int, row: Row) -> None:
-        merge = self._replayed.rounds.open.merge_of(row["slot"])
-        fragment, result = merge.call.fragment, self._store.merge(merge, self._weightings.pop(row["slot"]))
+        merge = self._replayed.rounds.open.merge_of(row["round_id"])
+        fragment, result = merge.call.fragment, self._store.merge(merge, self._weightings.pop(row["round_id"]))
         if result.digest != row.get("digest"):
             message = f"version {result.version} of fragment {fragment} differs bitwise from the tape"
             raise self._tape.syncer.error(number, message + self._likely_cause())
@@ -230,7 +230,9 @@ class _Replay:
 
     def _replay_failure(self, number: int, row: Row) -> None:
         with suppress(MergeFailed):
-            self._store.merge(self._replayed.rounds.open.merge_of(row["slot"]), self._weightings.pop(row["slot"]))
+            self._store.merge(
+                self._replayed.rounds.open.merge_of(row["round_id"]), self._weightings.pop(row["round_id"])
+            )
             raise self._tape.syncer.error(number, "a merge that failed succeeds in the replay")
 
     def _likely_cause(self) -> str:
@@ -260,7 +262,7 @@ class _ReplayContext:
     uses: Counter[tuple[int, int]]
     """(fragment, version) -> number of adoptions still to come."""
     calls: dict[tuple[int, int], Call] = field(default_factory=dict)
-    """By (slot, attempt)."""
+    """By (round_id, attempt)."""
     _public: dict[tuple[int, int], PublicFragment] = field(default_factory=dict)
 
     def add_version(self, fragment: int, public: PublicFragment) -> None:
@@ -288,7 +290,7 @@ class _ReplayedLearner:
         self._rows = enumerate(file.rows, 2)
         self._answers: dict[AnswerKey, Any] = {}
         self._captures = {
-            (slot, attempt, row["steps"]) for row in file.rows for slot, attempt, _ in row.get("captured", ())
+            (round_id, attempt, row["steps"]) for row in file.rows for round_id, attempt, _ in row.get("captured", ())
         }
         whole = tuple(self._version(1, p, v) for p, v in enumerate(file["versions"]))
         joined = Joined(
@@ -322,7 +324,7 @@ class _ReplayedLearner:
             number, row = next(self._rows, (0, {"what": "close"}))
             if row["what"] != "boundary":
                 raise TapeError(
-                    f"{self.file.path} ends before the answer to slot {wanted[2]}, attempt {wanted[3]}, that was merged"
+                    f"{self.file.path} ends before the merged answer to round {wanted[2]}, attempt {wanted[3]}"
                 )
             try:
                 self._boundary(number, row, context)
@@ -370,7 +372,7 @@ class _ReplayedLearner:
             for p, e, public, own in adopted
         ]
         mailbox.deliver(arrivals, reset=bool(row.get("reset")))
-        calls = [context.calls[slot, attempt] for slot, attempt, _ in row.get("captured", ())]
+        calls = [context.calls[round_id, attempt] for round_id, attempt, _ in row.get("captured", ())]
         steps, tokens = row["steps"], row["tokens"]
         mailbox.open_calls(calls)
         if steps > session.local_steps:
@@ -382,10 +384,10 @@ class _ReplayedLearner:
             ours = f"{session.local_steps} and {session.tokens} in the replay"
             raise self.file.error(number, f"{steps} steps and {tokens} tokens on the tape, {ours}")
         answers = self._captured()
-        if sorted(chunks[0].slot for chunks in answers) != sorted(call.slot for call in calls):
+        if sorted(chunks[0].round_id for chunks in answers) != sorted(call.round_id for call in calls):
             raise self.file.error(number, "the captures differ from the tape")
         for chunks in answers:
-            key = (*self._me.who, chunks[0].slot, chunks[0].attempt)
+            key = (*self._me.who, chunks[0].round_id, chunks[0].attempt)
             if key in context.wanted:
                 self._answers[key] = chunks
 
@@ -448,5 +450,5 @@ def _merged_answers(file: TapeFile) -> set[AnswerKey]:
             elif action[0] == "merge":
                 found |= {(name, incarnation, action[1], attempts[action[1]]) for name, incarnation in action[2]}
         if row["what"] == "failed":
-            attempts[row["slot"]] += 1
+            attempts[row["round_id"]] += 1
     return found

@@ -31,7 +31,7 @@ class SharingCheck:
     """Warns, once each, if a script's learning rate, sampler or `steps_per_epoch` does not suit shared epochs.
 
     Attributes:
-        uses_sampler: Whether the script has a sampler that draws the leased rows.
+        uses_sampler: Whether the script has a sampler that draws the assigned rows.
         rate_set_at: The learner's step count when the script last called Session.learning_rate().
     """
 

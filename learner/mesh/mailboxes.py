@@ -72,7 +72,7 @@ class OtherRankMailbox(Mailbox):
         self._part, self._sends = part, sends
 
     # --- for the background thread -----------------------------------------------------------------------------------
-    def wait_capture(self, term: int, slot: int, attempt: int) -> Capture:
+    def wait_capture(self, term: int, round_id: int, attempt: int) -> Capture:
         """Wait for the fragment copy that answers the syncer's request with these ids, and drop all earlier copies.
 
         For a last delta, this thread reads the user's model itself, while the training thread blocks in close().
@@ -80,13 +80,13 @@ class OtherRankMailbox(Mailbox):
         with self._changed:
             while True:
                 if attempt == LAST_DELTA and (work := self.unmerged) is not None:
-                    return work.read_model(next(call for call in work.calls if call.slot == slot))
+                    return work.read_model(next(call for call in work.calls if call.round_id == round_id))
                 for place, capture in enumerate(self._captures):
-                    if (capture.call.term, capture.call.slot, capture.call.attempt) == (term, slot, attempt):
+                    if (capture.call.term, capture.call.round_id, capture.call.attempt) == (term, round_id, attempt):
                         del self._captures[: place + 1]
                         return capture
                 if self.leaving:
-                    raise PeerLost(f"the session has left without a capture for slot {slot}")
+                    raise PeerLost(f"the session has left without a capture for round {round_id}")
                 self._changed.wait()
 
     # --- for the training thread -------------------------------------------------------------------------------------

@@ -63,7 +63,7 @@ class OtherShards:
 
     def captured(self, fragment: Fragment, capture: Capture) -> tuple[Tensor, Tensor]:
         """Gather a fragment that all ranks copied for upload. Return its current weights and its delta's baseline."""
-        self._send_to_all("captured", fragment.index, capture.call.term, capture.call.slot, capture.call.attempt)
+        self._send_to_all("captured", fragment.index, capture.call.term, capture.call.round_id, capture.call.attempt)
         theta, anchor = self._gather(fragment, capture.theta, capture.anchor)
         return theta, anchor
 
@@ -74,7 +74,7 @@ class OtherShards:
         """Return the payload of a sharded fragment's delta. Raises Malformed if any rank has a non-finite value."""
         own, indices = self._blocks_of(fragment)
         call = capture.call
-        self._send_to_all("encode", fragment.index, codec.name, call.term, call.slot, call.attempt)
+        self._send_to_all("encode", fragment.index, codec.name, call.term, call.round_id, call.attempt)
         parts, errors = [], list[Malformed]()
         try:
             parts.append(own.encode(codec, capture.anchor, capture.theta))

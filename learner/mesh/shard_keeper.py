@@ -119,10 +119,10 @@ class ShardKeeper:
     def _give_held(self, index: int, digest: str) -> None:
         self._send(self.plan.fragments[index], lambda: dict(self._held[index])[digest])
 
-    def _captured(self, index: int, term: int, slot: int, attempt: int) -> None:
+    def _captured(self, index: int, term: int, round_id: int, attempt: int) -> None:
         if not self.sends(index):
             return
-        capture = self.mailbox.wait_capture(term, slot, attempt)
+        capture = self.mailbox.wait_capture(term, round_id, attempt)
         wait_for(capture.ready)
         self._send(self.plan.fragments[index], lambda: capture.theta, lambda: capture.anchor)
 
@@ -132,11 +132,11 @@ class ShardKeeper:
         for vector in blocks.indices:
             self._stream.send_tensor(vector)
 
-    def _encode(self, index: int, codec: str, term: int, slot: int, attempt: int) -> None:
+    def _encode(self, index: int, codec: str, term: int, round_id: int, attempt: int) -> None:
         if not self.sends(index):
             self._stream.send(None)
             return
-        capture = self.mailbox.wait_capture(term, slot, attempt)
+        capture = self.mailbox.wait_capture(term, round_id, attempt)
         wait_for(capture.ready)
         try:
             part = self._blocks[index].encode(CODECS[codec], capture.anchor, capture.theta)

@@ -39,7 +39,7 @@ def delta_chunks(me: Identity, codec: str, capture: Capture, payload: Tensor) ->
         Delta(
             **me.sender,
             term=call.term,
-            slot=call.slot,
+            round_id=call.round_id,
             attempt=call.attempt,
             fragment=call.fragment,
             base_version=capture.base_version,
@@ -63,47 +63,49 @@ class Outbox:
     def __init__(self, me: Identity) -> None:
         self.name = me.name
         self.calls: dict[int, Call] = {}
-        """The syncer's open requests for this learner's deltas, by round number (slot)."""
+        """The syncer's open requests for this learner's deltas, by round number."""
         self.sender = Sender()
         self.log = TransferLog("uploading")
         self._answered: dict[int, Call] = {}
-        """The open requests for which a delta has been queued, by round number (slot)."""
+        """The open requests for which a delta has been queued, by round number."""
         self._called_at: dict[int, float] = {}
-        """When each open request for a delta arrived, by round number (slot)."""
+        """When each open request for a delta arrived, by round number."""
 
     def add_call(self, call: Call, now: float) -> None:
         """Record the syncer's request for a delta. It replaces any earlier request for the same fragment."""
         if self.name in call.deferred:
             return
         of_fragment = [known for known in self.calls.values() if known.fragment == call.fragment]
-        if any((known.slot, known.attempt) > (call.slot, call.attempt) for known in of_fragment):
+        if any((known.round_id, known.attempt) > (call.round_id, call.attempt) for known in of_fragment):
             return  # overtaken by a newer one
         for known in of_fragment:
-            del self.calls[known.slot]
-        self.calls[call.slot] = call
+            del self.calls[known.round_id]
+        self.calls[call.round_id] = call
         self._calls_changed(now)
 
     def update_open_calls(self, calls: Iterable[Call], now: float) -> None:
         """Replace the open requests for deltas with those that the syncer's heartbeat lists."""
-        self.calls = {call.slot: call for call in calls if call.slot in self.calls or self.name not in call.deferred}
+        self.calls = {
+            call.round_id: call for call in calls if call.round_id in self.calls or self.name not in call.deferred
+        }
         self._calls_changed(now)
 
     def wanted(self, call: Call) -> bool:
         """Return whether the syncer still wants a delta for `call`: it has not closed or reissued that request."""
-        known = self.calls.get(call.slot)
+        known = self.calls.get(call.round_id)
         return known is not None and (known.term, known.attempt) == (call.term, call.attempt)
 
     def answer(self, call: Call, deltas: list[Delta], captured_at: float) -> None:
         """Queue the chunks of the delta that `call` requested, stamped with how long the request waited for a step."""
-        waited = max(0.0, captured_at - self._called_at[call.slot])
+        waited = max(0.0, captured_at - self._called_at[call.round_id])
         chunks = [replace(delta, waited_seconds=waited) for delta in deltas]
-        self._answered[call.slot] = call
-        self.sender.add(("answer", call.slot), lambda: chunks, size=chunks[0].size)
+        self._answered[call.round_id] = call
+        self.sender.add(("answer", call.round_id), lambda: chunks, size=chunks[0].size)
 
     @property
     def unconfirmed(self) -> int:
         """The number of deltas, queued or sent for open requests, that the syncer has not acknowledged."""
-        return sum(("answer", slot) in self.sender for slot in self._answered)
+        return sum(("answer", round_id) in self.sender for round_id in self._answered)
 
     def drop(self) -> None:
         """Forget all requests and uploads, after a change of syncer or a reset to the global model."""
@@ -114,7 +116,7 @@ class Outbox:
 
     def _calls_changed(self, now: float) -> None:
         """Note when new requests arrived, and cancel the uploads for requests that were closed or reissued."""
-        self._called_at = {slot: self._called_at.get(slot, now) for slot in self.calls}
-        for slot in [slot for slot, call in self._answered.items() if not self.wanted(call)]:
-            del self._answered[slot]
-            self.sender.discard(("answer", slot))
+        self._called_at = {round_id: self._called_at.get(round_id, now) for round_id in self.calls}
+        for round_id in [round_id for round_id, call in self._answered.items() if not self.wanted(call)]:
+            del self._answered[round_id]
+            self.sender.discard(("answer", round_id))

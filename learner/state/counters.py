@@ -29,7 +29,7 @@ class FragmentCounters:
     captured_steps: int = 0
     """The learner's step count when the fragment was last copied for upload, or received a new version."""
     answered: tuple[int, int, int] = (-1, -1, -1)
-    """Identifies the last answered request for a delta, so that none is answered twice: (term, slot, attempt)."""
+    """Identifies the last answered request for a delta, so that none is answered twice: (term, round_id, attempt)."""
 
 
 class Counters:
@@ -83,7 +83,7 @@ class Counters:
         if call.fragment >= len(self.fragments):
             return False
         state = self.fragments[call.fragment]
-        if (call.term, call.slot, call.attempt) <= state.answered:
+        if (call.term, call.round_id, call.attempt) <= state.answered:
             return False
         lag = call.version - state.version
         if not 0 <= lag <= MAX_LAG:
@@ -104,14 +104,14 @@ class Counters:
         The network thread fills in the syncer's term, which may change during the upload.
         """
         return [
-            Call(run=run, term=0, slot=p, t=0, fragment=p, version=self.versions[p], attempt=LAST_DELTA)
+            Call(run=run, term=0, round_id=p, t=0, fragment=p, version=self.versions[p], attempt=LAST_DELTA)
             for p in sorted(self.unmerged(), key=lambda p: self.fragments[p].captured_steps)
         ]
 
     def captured(self, call: Call) -> tuple[Counts, Counts]:
         """Mark the request `call` as answered. Return the step and token counts at the start and end of its delta."""
         state = self.fragments[call.fragment]
-        state.answered = (call.term, call.slot, call.attempt)
+        state.answered = (call.term, call.round_id, call.attempt)
         state.captured_steps = self.now.steps
         return state.since, self.now
 

@@ -1,10 +1,10 @@
-"""A learner's part of shared epochs: which leased rows its loader has drawn, and which it has trained on. No I/O.
+"""A learner's part of shared epochs: which assigned rows its loader has drawn, and which it has trained on. No I/O.
 
 A loader draws rows ahead of the steps that train on them, so drawn rows wait in a queue, and each optimizer step
-completes the oldest ones. A loop that draws no rows completes positions straight from its lease, so that it counts
+completes the oldest ones. A loop that draws no rows completes positions straight from its assignment, so that it counts
 toward the run's progress in the same way.
 
-The lease changes only at step boundaries. All ranks of a mesh therefore draw the same positions.
+The assignment changes only at step boundaries. All ranks of a mesh therefore draw the same positions.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Assignment(NamedTuple):
         """Return the assignment of learner `who`, or None if the run does not share epochs."""
         if heartbeat.job is None or heartbeat.job_state is None:
             return None
-        own = next((each for each in heartbeat.leases if (each.name, each.incarnation) == who), None)
+        own = next((each for each in heartbeat.assignments if (each.name, each.incarnation) == who), None)
         if own is None:
             return cls(heartbeat.job, heartbeat.job_state, 0.0, ())
         return cls(heartbeat.job, heartbeat.job_state, own.speedup, own.ranges, own.share)
@@ -72,8 +72,9 @@ class Assignment(NamedTuple):
 
 
 class RowQueue:
-    """Tracks which of the dataset rows assigned to a learner (its lease) the loader has drawn, and which have been
-    trained on. Thread-safe, for loaders that prefetch.
+    """Tracks which of a learner's assigned rows the loader has drawn, and which have been trained on.
+
+    Thread-safe, for loaders that prefetch.
 
     Attributes:
         epochs_per_step: The share of an epoch in the script's whole batch; 0 if it has not declared it.
@@ -171,9 +172,9 @@ class RowQueue:
             if self.assignment is None or self._is_step_sized or not self.divides_batch:
                 return current
             share = self.assignment.share
-            is_alone, has_lease = share == 1, self.assignment.speedup > 0
+            is_alone, has_assignment = share == 1, self.assignment.speedup > 0
             exact = self.accumulation_steps if is_alone else share * self.mean_accumulation
-            if has_lease and abs(exact - current) > ACCUMULATION_TOLERANCE:
+            if has_assignment and abs(exact - current) > ACCUMULATION_TOLERANCE:
                 # The new size must divide the index. From 15 toward 32, index 60 allows 30, so no long wait is needed.
                 wanted = whole_micro_batches(exact)
                 nearest_first = range(wanted, current, 1 if wanted < current else -1)
@@ -225,7 +226,7 @@ class RowQueue:
         with self._lock:
             if self.assignment is None or not self.assignment.speedup:
                 return False
-            return not (self.assignment.state.unleased or self._untrained())
+            return not (self.assignment.state.unassigned or self._untrained())
 
     def refine(self, announced: Progress) -> Progress:
         """Advance `announced` by the rows that the syncer has not counted yet, assuming that all learners kept pace."""
@@ -234,7 +235,7 @@ class RowQueue:
                 return announced
             job, state, speedup, ranges, _ = self.assignment
             uncounted = size_of(ranges) - size_of(self._untrained())
-            steps = min(job.steps_in(state.done + int(speedup * uncounted / state.stretch)), job.steps - 1)
+            steps = min(job.steps_in(state.done + int(speedup * uncounted / state.epoch_factor)), job.steps - 1)
             self._estimate = max(self._estimate, announced.exact, steps * announced.steps / job.steps)
             return Progress(self._estimate, announced.steps, self._learners, announced.due)
 

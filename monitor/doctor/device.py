@@ -168,7 +168,7 @@ class _Learner:
         theta, later = (cast_through(fragment, anchor + 0.01 * self._random(fragment)) for _ in range(2))
         first_step, second_step = theta.to(self.device), later.to(self.device)
         self._step(fragment, first_step)
-        exchange.answer([Call(run=run, term=TERM, slot=index, t=0, fragment=index, version=0, attempt=1)])
+        exchange.answer([Call(run=run, term=TERM, round_id=index, t=0, fragment=index, version=0, attempt=1)])
         self._step(fragment, second_step)  # training continues while the capture is in flight
         (capture,) = self.mailbox.take_captures()
         deltas = network.submit(encode_answer, self.me, fragment, self.settings.codec_up, capture).result()
@@ -183,7 +183,7 @@ class _Learner:
         update = Update(
             run=run,
             term=TERM,
-            slot=index,
+            round_id=index,
             t=0,
             fragment=index,
             version=1,

@@ -73,7 +73,7 @@ from .write_ahead import REQUEST_SECONDS, CriticalState, PendingMerge, Records, 
 
 SETTLING_ROUND_TRIPS = 8
 """For this many round trips after a join, a learner's late deltas are expected: its latency is still being measured."""
-RETURN_SECONDS = 8.0
+STOP_SILENCE_SECONDS = 8.0
 """When a stop asks the learners to leave, the syncer does not wait for those that have been silent for this long."""
 
 
@@ -138,7 +138,7 @@ class SyncerCore:
     def _start_from_rounds(self, now: float) -> None:
         """Take the current state of the rounds as durable, and as the start of the checkpoint interval."""
         # A resumed run that has already started does not gather its first learners again.
-        self.admission.gate.is_open = self.rounds.clock.pacing.starters > 0
+        self.admission.gate.is_open = self.rounds.clock.pacing.initial_learners > 0
         self.wal.durable = CriticalState.of(self.rounds)
         self.wal.start_clock(self.rounds.clock.t, now)
 
@@ -202,7 +202,10 @@ class SyncerCore:
         if (since := self.end_of_run.dismissed_at) is None:
             return
         # A learner whose upload fills a thin link can seem lost for a few seconds.
-        members, heard_since = () if self.is_finished else self.rounds.members.by_name.values(), now - RETURN_SECONDS
+        members, heard_since = (
+            () if self.is_finished else self.rounds.members.by_name.values(),
+            now - STOP_SILENCE_SECONDS,
+        )
         training = [member.who for member in members if member.state != "left" and member.heard_at >= heard_since]
         for who in (*training, *self.admission.gate.waiting):
             self.leader.ask_to_leave(who)
@@ -265,34 +268,34 @@ class SyncerCore:
         gets_final_model = (reply.verdict, hello.role) == ("finished", "learner")
         if gets_final_model and self.end_of_run.wait_for(hello.who):
             self.actions.event("joined_after_end", learner=hello.name)
-        if starters := self.admission.gate.release():
-            self._start(starters, now, real)
+        if hellos := self.admission.gate.release():
+            self._start(hellos, now, real)
             return
         # A learner needs the run's length and the pacer for its first step.
         if self.leader.heartbeats.has_changed(self._urgent_state()):
             self._publish_heartbeat(now, real)
         self.admission.welcome(hello.who, reply, self.store.model)
 
-    def _start(self, starters: list[Hello], now: float, real: float) -> None:
+    def _start(self, hellos: list[Hello], now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
         compensation = self.settings.compensation
-        length, count = run_length(starters, compensation), len(starters)
-        self.loss_should_fall = starters[0].loss_should_fall
+        length, count = run_length(hellos, compensation), len(hellos)
+        self.loss_should_fall = hellos[0].loss_should_fall
         announces_length = length.steps > 0 or self.steps == 0
         job = Job.of(length, compensation)
         declared = length.steps if job is None else job.global_steps(count, compensation)
         self._fix_length(declared, shares_epochs=job is not None)
         if job is not None and self.settings.shares_epochs:
-            self.rounds.share_epochs(self.steps, count, job, site=site_of(starters[0]))
+            self.rounds.share_epochs(self.steps, count, job, site=site_of(hellos[0]))
             message = job.describe(count, compensation)
         else:
             self.rounds.set_length(self.steps, count, length.passes_per_step(count))
             message = length.describe(self.steps, count)
         if announces_length:
             self.actions.event("run_length", steps=self.steps, message=message)
-            if differ_in_rows(starters, compensation) and self.config.open_length and self.config.task is None:
-                self.leader.warn_about_model("dataset_size_differs", describe_datasets(starters))
-        for hello in starters:
+            if differ_in_rows(hellos, compensation) and self.config.open_length and self.config.task is None:
+                self.leader.warn_about_model("dataset_size_differs", describe_datasets(hellos))
+        for hello in hellos:
             self._hello(hello, now, real)
 
     def _fix_length(self, declared: int = 0, *, shares_epochs: bool = False) -> None:
@@ -448,9 +451,9 @@ class SyncerCore:
         """Handle the result of a StartMerge that took `seconds`."""
         fragment = closed.call.fragment
         if isinstance(result, MergeFailed):
-            self.actions.warn("merge_failed", fragment=fragment, slot=closed.call.slot, detail=str(result))
+            self.actions.warn("merge_failed", fragment=fragment, round_id=closed.call.round_id, detail=str(result))
             try:
-                retry = self.rounds.failed(closed.call.slot, now)
+                retry = self.rounds.failed(closed.call.round_id, now)
                 self.actions.send(self.rounds.wire_call(retry.call))
             except Diverged as diverged:
                 self.leader.end(diverged)
@@ -485,8 +488,8 @@ class SyncerCore:
         closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
         was_outage = log_seconds >= self.rounds.open.latencies.outage_seconds
         self.status.on_durable(self.rounds, closed)
-        self.rounds.annotate_tape("version", slot=closed.call.slot, digest=merge.result.digest)
-        self.rounds.merged(closed.call.slot, merge.seconds, log_seconds)
+        self.rounds.annotate_tape("version", round_id=closed.call.round_id, digest=merge.result.digest)
+        self.rounds.merged(closed.call.round_id, merge.seconds, log_seconds)
         first = replace(merge.update, delayed=was_outage, sent_at=now)
         for update in self.store.commit(first, merge.result, self.wal.position):
             self.actions.send(update)
@@ -665,7 +668,7 @@ class SyncerCore:
         rounds, durable = self.rounds, self.wal.durable
         epochs: dict[str, Any] = {}
         if (shared := rounds.shared) is not None:
-            epochs = {"job": shared.job, "job_state": shared.state(), "leases": shared.leases()}
+            epochs = {"job": shared.job, "job_state": shared.state(), "assignments": shared.assignments()}
         return self.leader.heartbeats.build(
             state=self.phase.value,
             t=rounds.clock.t,
@@ -674,7 +677,7 @@ class SyncerCore:
             versions=tuple(self.store.model.versions),
             fingerprint=self.store.model.plan.layout.fingerprint,
             calls=() if self.leader.ended else rounds.wire_calls(),
-            starters=rounds.clock.pacing.starters,
+            initial_learners=rounds.clock.pacing.initial_learners,
             pacer=self._urgent_state().pacer,
             ended_early=durable.ended_early,
             chosen_sync_every=durable.sync_every if durable.sync_choice else 0,
@@ -690,7 +693,7 @@ class SyncerCore:
         clock, durable = self.rounds.clock, self.wal.durable
         return UrgentState(
             self.steps,
-            has_started=clock.slot > 0,
+            has_started=clock.round_id > 0,
             sync_choice=durable.sync_choice,
             pacer=clock.pacing.pacer.who if clock.pacing.pacer else None,
             state=durable.state,

@@ -79,7 +79,9 @@ class DeltaReceiver:
         if is_sample and is_first_attempt and self._rounds.members.get(delta.who):
             size = min(delta.size, arrived * CHUNK_BYTES)
             share = size / delta.size if size else 1.0
-            self._rounds.upload(delta.who, delta.slot, now, share=share, size=size, waited_seconds=delta.waited_seconds)
+            self._rounds.upload(
+                delta.who, delta.round_id, now, share=share, size=size, waited_seconds=delta.waited_seconds
+            )
 
     def _check_header(self, delta: Delta) -> None:
         """Raise Malformed if no round would accept this delta. Call it before allocating memory for the payload."""

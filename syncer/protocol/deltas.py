@@ -28,7 +28,7 @@ def _identity(delta: Delta) -> tuple[int, int, int]:
     """Return the key that identifies this delta among its sender's, while its chunks are reassembled."""
     if delta.attempt == LAST_DELTA:
         return delta.incarnation, delta.fragment, delta.size
-    return delta.slot, delta.attempt, delta.size
+    return delta.round_id, delta.attempt, delta.size
 
 
 class _Payload(Assembly):

@@ -90,7 +90,7 @@ class FragmentStore:
         return Update(
             run=settings.run,
             term=self._term,
-            slot=closed.call.slot,
+            round_id=closed.call.round_id,
             t=t,
             fragment=fragment,
             version=result.version,

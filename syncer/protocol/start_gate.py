@@ -32,13 +32,13 @@ def site_of(hello: Hello) -> str:
     return HASH_SITE + hello.data_hash if hello.data_hash and hello.dataset_size else SHARED_SITE
 
 
-def differ_in_rows(starters: Sequence[Hello], compensation: Compensation) -> bool:
+def differ_in_rows(hellos: Sequence[Hello], compensation: Compensation) -> bool:
     """Return whether learners that would share epochs have datasets of different lengths."""
-    return len({hello.dataset_size for hello in starters if Job.of(length_of(hello), compensation)} - {0}) > 1
+    return len({hello.dataset_size for hello in hellos if Job.of(length_of(hello), compensation)} - {0}) > 1
 
 
-def describe_datasets(starters: Sequence[Hello]) -> str:
-    sizes = first_names([f"{hello.name} has {hello.dataset_size} rows" for hello in starters])
+def describe_datasets(hellos: Sequence[Hello]) -> str:
+    sizes = first_names([f"{hello.name} has {hello.dataset_size} rows" for hello in hellos])
     return (
         f"the datasets differ in length ({sizes}), so the learners cannot share their epochs, and the run takes as "
         "long as the largest would alone; to finish sooner, give all learners the same data. If each site has its own "
@@ -46,12 +46,12 @@ def describe_datasets(starters: Sequence[Hello]) -> str:
     )
 
 
-def run_length(starters: Sequence[Hello], compensation: Compensation) -> ScriptLength:
+def run_length(hellos: Sequence[Hello], compensation: Compensation) -> ScriptLength:
     """Return the run's length: that of the first learner's script, or of the largest site's if the data differs."""
-    lengths = [length_of(hello) for hello in starters]
+    lengths = [length_of(hello) for hello in hellos]
     if all(length.shared_data for length in lengths):
-        has_several_datasets = len({site_of(hello) for hello in starters} - {SHARED_SITE}) > 1
-        if not (has_several_datasets or differ_in_rows(starters, compensation)):
+        has_several_datasets = len({site_of(hello) for hello in hellos} - {SHARED_SITE}) > 1
+        if not (has_several_datasets or differ_in_rows(hellos, compensation)):
             return lengths[0]
         lengths = [length._replace(shared_data=False) for length in lengths]
     declared = [length for length in lengths if length.steps] or lengths

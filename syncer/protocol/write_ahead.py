@@ -35,7 +35,7 @@ capped at MAX_CHECKPOINT_SECONDS. The log makes every merge durable, so a later 
 """
 MAX_ENTRY_BYTES = 2**28
 """Size limit of a log entry with several updates, since recovery reads a whole entry into memory."""
-_HEADER = ("run", "term", "slot", "t", "fragment", "version", "base_version", "contributors", "codec", "digest")
+_HEADER = ("run", "term", "round_id", "t", "fragment", "version", "base_version", "contributors", "codec", "digest")
 
 Records = Sequence[bytes | memoryview]
 
@@ -79,7 +79,7 @@ class CriticalState(NamedTuple):
     t: int = 0
     state: str = "running"
     ended_early: str = ""
-    starters: int = 0
+    initial_learners: int = 0
     members: tuple[tuple[int, str], ...] = ()
     sync_every: int = 0
     sync_choice: str = ""
@@ -93,7 +93,7 @@ class CriticalState(NamedTuple):
             rounds.clock.t,
             rounds.ending.state,
             rounds.ending.ended_early,
-            rounds.clock.pacing.starters,
+            rounds.clock.pacing.initial_learners,
             members,
             rounds.clock.schedule.H,
             rounds.clock.sync_choice,
@@ -137,8 +137,8 @@ class WriteAhead:
 
     def is_due(self, rounds: Rounds, now: float) -> bool:
         # Heartbeats announce these only once they are durable, so they do not wait for the next merge.
-        announced = (rounds.ending.state, rounds.clock.pacing.starters, rounds.clock.sync_choice)
-        has_changed = announced != (self.durable.state, self.durable.starters, self.durable.sync_choice)
+        announced = (rounds.ending.state, rounds.clock.pacing.initial_learners, rounds.clock.sync_choice)
+        has_changed = announced != (self.durable.state, self.durable.initial_learners, self.durable.sync_choice)
         is_request_due = self.is_requested and now - self.began_at >= REQUEST_SECONDS
         return not self.is_writing and (bool(self.waiting) or is_request_due or has_changed)
 

@@ -29,8 +29,8 @@ class Accounts:
         """The learners that were merged into each fragment's current version."""
         self.final: set[int] = set()
         """The fragments whose final merge, at the end of the run, is done."""
-        self.merged_slot = -1
-        """The highest round number (slot) that this syncer has merged; -1 before its first merge."""
+        self.merged_round = -1
+        """The highest round number that this syncer has merged; -1 before its first merge."""
         self._rebases = rebases
         self._retired: set[Who] = set()
         """Learners that are gone. Their accounts stay open while one of their deltas may still be merged."""
@@ -43,7 +43,7 @@ class Accounts:
             self.ledger.merge(answer.who, answer.fragment, answer.tokens_from, answer.tokens_to)
         self.ledger.overwrite(call.fragment, spared=contributors if self._rebases else ())
         self.versions[call.fragment], self.contributors[call.fragment] = call.version + 1, contributors
-        self.merged_slot = max(self.merged_slot, call.slot)
+        self.merged_round = max(self.merged_round, call.round_id)
         if call.drains:
             self.final.add(call.fragment)
 

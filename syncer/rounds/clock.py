@@ -1,7 +1,7 @@
-"""The run's clock: the global step, and when each slot of the schedule begins.
+"""The run's clock: the global step, and when each round of the schedule begins.
 
-Example: with H = 24, P = 12 and inner steps of 0.5 s, slot k merges fragment k mod 12 and begins two steps, or
-one second, after the previous slot. If a distant learner needs a lead time of 0.75 s, each round *opens* that long
+Example: with H = 24, P = 12 and inner steps of 0.5 s, round k merges fragment k mod 12 and begins two steps, or
+one second, after the previous round. If a distant learner needs a lead time of 0.75 s, each round *opens* that long
 before it *begins*. A round that is held up postpones all later ones: the clock never catches up.
 """
 
@@ -32,7 +32,7 @@ deltas further in advance.
 class Schedule:
     """The round-robin schedule that merges each of P fragments once per sync interval of H global steps.
 
-    Rounds are H / P steps apart, and round (slot) k merges fragment k mod P (arXiv 2604.21428, algorithm 2).
+    Rounds are H / P steps apart, and round k merges fragment k mod P (arXiv 2604.21428, algorithm 2).
 
     An adaptive H may be less than P.
     """
@@ -40,8 +40,8 @@ class Schedule:
     H: int
     P: int
 
-    def fragment_of(self, slot: int) -> int:
-        return slot % self.P
+    def fragment_of(self, round_id: int) -> int:
+        return round_id % self.P
 
     @property
     def steps_between(self) -> float:
@@ -57,7 +57,7 @@ def about_to_begin(member: Member, now: float) -> bool:
 class Clock:
     """Tracks the run's global step and its duration, and decides when each round opens and begins.
 
-    Slots follow time. The global step counts the pacer's steps (length.py), or the rows of shared epochs.
+    Rounds follow time. The global step counts the pacer's steps (length.py), or the rows of shared epochs.
 
     Args:
         settings: The run's settings.
@@ -73,7 +73,7 @@ class Clock:
         """The message that explains the adaptive sync interval to the user; '' until the syncer has chosen one."""
         self.next_interval: tuple[int, str] | None = None
         """The pending sync interval H for the next cycle and its explanation, or None if no change is planned."""
-        self.slot = 0
+        self.round_id = 0
         """The number of the next round to open. Rounds take the fragments in turn."""
         self.t = settings.start_step
         """The global step. It never decreases."""
@@ -96,13 +96,13 @@ class Clock:
     def set_length(self, steps: int) -> None:
         """Set the run's length in global steps. Before the first round, this also decides the initial sync interval."""
         self.settings = replace(self.settings, steps=steps)
-        if self.slot == 0:
+        if self.round_id == 0:
             self._reschedule(replace(self._given_settings, steps=steps).initial_sync_every, "")
 
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
         """Change the sync interval when the next cycle through the fragments starts, so that all get the same one."""
         self.next_interval = sync_every, sync_choice
-        if self.slot == 0:
+        if self.round_id == 0:
             self._apply_interval()
 
     def _apply_interval(self) -> None:
@@ -144,7 +144,7 @@ class Clock:
         """Advance the global step from the `local_steps` that `member` reports, if its steps set the run's pace."""
         self.t = max(self.t, self.pacing.step_reached(member, local_steps, self.settings.steps))
 
-    # --- slots -------------------------------------------------------------------------------------------------------
+    # --- rounds ------------------------------------------------------------------------------------------------------
     def opens_at(self, members: Membership, now: float) -> float:
         """Return when the next round is due to open; infinity until learners have begun, and just before the end."""
         if self._begins_at is None:
@@ -171,27 +171,27 @@ class Clock:
         longest_lead = self._opened_early_by + HORIZON_GROWTH * self.interval_seconds
         begins_at = now + min(self.plan.horizon, longest_lead)
         if self._begins_at is not None and self.plan.horizon:
-            # A round that opens early must not begin before its slot.
+            # A round that opens early must not begin before its scheduled time.
             return max(begins_at, self._begins_at + self.interval_seconds)
         return begins_at
 
-    def take_slot(self) -> int:
-        """Return the number (slot) of the next round, and advance the counter."""
-        self.slot += 1
-        return self.slot - 1
+    def take_round_id(self) -> int:
+        """Return the number of the next round, and advance the counter."""
+        self.round_id += 1
+        return self.round_id - 1
 
     def round_opened(self, plan: RoundPlan, begins_at: float, now: float) -> None:
         """Record a newly opened round's timing. After the last fragment, apply any pending change of sync interval."""
         self._settles_at = min(self._settles_at, now + SILENCE_SECONDS)
         self.plan, self._begins_at, self._opened_early_by = plan, begins_at, begins_at - now
-        if self.schedule.fragment_of(self.slot) == 0:
+        if self.schedule.fragment_of(self.round_id) == 0:
             self._apply_interval()
 
     # --- recovery ----------------------------------------------------------------------------------------------------
-    def to_json(self, slot: int) -> dict[str, Any]:
-        """Return the clock's state, from which another syncer continues with round number `slot`."""
+    def to_json(self, round_id: int) -> dict[str, Any]:
+        """Return the clock's state, from which another syncer continues with round `round_id`."""
         return {
-            "slot": slot,
+            "round_id": round_id,
             "t": self.t,
             "steps": self.settings.steps,
             "interval": [self.schedule.H, self.sync_choice],
@@ -201,7 +201,7 @@ class Clock:
 
     def load_json(self, rows: dict[str, Any], members: Membership) -> None:
         """Restore everything except the length, which --steps may have changed."""
-        self.slot, self.t = rows["slot"], min(rows["t"], self.settings.steps)
+        self.round_id, self.t = rows["round_id"], min(rows["t"], self.settings.steps)
         self._reschedule(*rows["interval"])
         self.plan.horizon, self._opened_early_by = rows["timing"]
         self.pacing.load_json(rows["pacing"], members)

@@ -2,7 +2,7 @@
 
     running -> draining (every fragment gets one last round) -> drained
 
-A stop can interrupt any of these states. It opens no more slots, but finishes the rounds that are open.
+A stop can interrupt any of these states. It opens no more rounds, but finishes the rounds that are open.
 """
 
 from __future__ import annotations

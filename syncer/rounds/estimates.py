@@ -18,7 +18,7 @@ STEP_TIME_TOLERANCE = 2.0
 
 
 class _Upload(NamedTuple):
-    slot: int
+    round_id: int
     began_at: float
     ended_at: float
     parameters: float
@@ -83,22 +83,22 @@ class Uplink:
     def record_rtt(self, seconds: float) -> None:
         self._link.record_round_trip(seconds)
 
-    def record_call(self, slot: int, at: float, parameters: int) -> None:
-        self._pending[slot], self.last_call_at = (at, parameters), at
+    def record_call(self, round_id: int, at: float, parameters: int) -> None:
+        self._pending[round_id], self.last_call_at = (at, parameters), at
         if len(self._pending) > PENDING_CALLS:
             del self._pending[next(iter(self._pending))]
 
-    def record_upload(self, slot: int, share: float, size: int, waited_seconds: float, now: float) -> None:
-        """Update the link estimate, now that the first `share` (`size` bytes) of the delta for `slot` has arrived.
+    def record_upload(self, round_id: int, share: float, size: int, waited_seconds: float, now: float) -> None:
+        """Update the link estimate, now that the first `share` (`size` bytes) of the delta for `round_id` has arrived.
 
         Example: a learner with a round trip of 0.2 s is called at 10 s, and captures `waited_seconds` = 0.3 s after the
         call reaches it. Its first byte can arrive at 10.5 s. If the last arrives at 11.5 s, the upload took 1 s.
         """
-        if slot not in self._pending:
+        if round_id not in self._pending:
             return
-        called_at, parameters = self._pending[slot]
+        called_at, parameters = self._pending[round_id]
         # A larger share of the same delta replaces the earlier sample.
-        is_continued = bool(self._uploads) and self._uploads[-1].slot == slot
+        is_continued = bool(self._uploads) and self._uploads[-1].round_id == round_id
         if is_continued:
             self._uploads.pop()
         began_at = called_at + self.rtt_seconds + waited_seconds
@@ -106,11 +106,11 @@ class Uplink:
             began_at = max(began_at, self._uploads[-1].ended_at)
         # No codec needs 8 bytes per parameter, so a forged total size cannot make the share arbitrarily small.
         arrived = max(1.0, share * parameters, min(parameters, size / 8))
-        self._uploads.append(_Upload(slot, min(began_at, now), now, arrived, size))
+        self._uploads.append(_Upload(round_id, min(began_at, now), now, arrived, size))
         self._link.record_transfer(arrived, max(0.0, now - began_at), replaces_last=is_continued)
 
         # Learners answer in order, so earlier calls will not be answered anymore.
-        first_pending = slot if share < 1 else slot + 1
+        first_pending = round_id if share < 1 else round_id + 1
         self._pending = {each: call for each, call in self._pending.items() if each >= first_pending}
         self._update_statistics()
 

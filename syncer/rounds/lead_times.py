@@ -58,7 +58,7 @@ def plan_round(
     sizes: Sequence[int],
     members: Sequence[Member],
     *,
-    slot: int,
+    round_id: int,
     step: float,
     begins_at: float,
 ) -> RoundPlan:
@@ -68,13 +68,13 @@ def plan_round(
         settings: The run's settings.
         sizes: Number of parameters in each fragment.
         members: The learners that can answer; at least a quorum.
-        slot: The round's slot.
+        round_id: The round's number.
         step: Seconds per global step.
         begins_at: When the round begins.
     """
     if not settings.max_lead:
         return RoundPlan()  # as in the paper, everyone is called at once
-    P, size, largest = len(sizes), sizes[slot % len(sizes)], max(sizes)
+    P, size, largest = len(sizes), sizes[round_id % len(sizes)], max(sizes)
     cycle = settings.sync_every * step
     longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
 
@@ -92,7 +92,7 @@ def plan_round(
     for member, own_response in zip(members, responses, strict=True):
         link, lead = member.link, own_response - response
         is_too_slow = lead > longest + resolution
-        if is_too_slow or _is_unresponsive(member, slot, own_response):
+        if is_too_slow or _is_unresponsive(member, round_id, own_response):
             plan.optional.add(member.who)
 
         # An uplink that needs three cycles for the whole model is called for a third of the fragments.
@@ -104,13 +104,13 @@ def plan_round(
             is_called = begins_at - link.last_call_at > max(cycle, 4 * link.upload_seconds(size))
         else:
             is_uplink_free = link.busy_until() + link.upload_seconds(size) <= begins_at + response + resolution
-            is_called = is_uplink_free and _in_subset(slot, P, share)
+            is_called = is_uplink_free and _in_subset(round_id, P, share)
         if not is_called:
             plan.skipped.add(member.who)
 
         # An upload that outlasts an interval delays the following ones, so the earlier ones must start sooner.
         if may_skip and link.upload_seconds(largest) > cycle / P:
-            lead += _backlog(member, sizes, slot, share, interval=cycle / P, longest=longest)
+            lead += _backlog(member, sizes, round_id, share, interval=cycle / P, longest=longest)
         lead = min(longest, rounded(lead))
         if lead > 0:
             plan.leads[member.who] = lead
@@ -162,33 +162,33 @@ def covering(values: Sequence[float], weights: Sequence[float], quorum: int) -> 
     return max(sorted(values)[quorum - 1], weighted_quantile(zip(values, weights, strict=True), PACE_SHARE))
 
 
-def _is_unresponsive(member: Member, slot: int, response_seconds: float) -> bool:
+def _is_unresponsive(member: Member, round_id: int, response_seconds: float) -> bool:
     """Whether this round should not wait for a learner, because it has stopped answering its calls."""
-    if slot % MISSED_CALLS == 0:
+    if round_id % MISSED_CALLS == 0:
         return False  # if no round ever waited for it, its deltas might never be in time again
     # A call counts as missed only if its delta was due before the learner's last heartbeat arrived.
     return member.link.unanswered_calls(before=member.heard_at - response_seconds) >= MISSED_CALLS
 
 
-def _in_subset(slot: int, P: int, share: float) -> bool:
-    """Whether round `slot` is among the evenly spaced `share` of rounds in which a slow learner takes part.
+def _in_subset(round_id: int, P: int, share: float) -> bool:
+    """Whether round `round_id` is among the evenly spaced `share` of rounds in which a slow learner takes part.
 
     Each cycle selects different ones of the `P` fragments.
     """
-    cycle, fragment = divmod(slot, P)
+    cycle, fragment = divmod(round_id, P)
     return (fragment * share + cycle * _GOLDEN_RATIO) % 1 < share
 
 
 def _backlog(
-    member: Member, sizes: Sequence[int], slot: int, share: float, *, interval: float, longest: float
+    member: Member, sizes: Sequence[int], round_id: int, share: float, *, interval: float, longest: float
 ) -> float:
     """Return how many seconds early this round's upload must end to leave room for larger ones that follow.
 
-    Example: slots are 1 s apart, and the next two uploads take 1.5 s each. Each overruns its interval by 0.5 s, so this
-    one must end 1 s early for both to be in time.
+    Example: rounds are 1 s apart, and the next two uploads take 1.5 s each. Each overruns its interval by 0.5 s, so
+    this one must end 1 s early for both to be in time.
     """
     backlog, P = 0.0, len(sizes)
-    for later in range(slot + math.ceil(longest / interval), slot, -1):
+    for later in range(round_id + math.ceil(longest / interval), round_id, -1):
         upload = member.link.upload_seconds(sizes[later % P])
         if upload <= longest and _in_subset(later, P, share):
             backlog += upload

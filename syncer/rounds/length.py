@@ -17,7 +17,7 @@ PACER_TOLERANCE, PACER_SECONDS = 1.5, 3.0
 typical one, by a factor of PACER_TOLERANCE, for PACER_SECONDS. A pause inflates step times briefly, and each handover
 can miscount a step or two.
 """
-RETURN_SECONDS = 300.0
+ABSENT_LEARNER_SECONDS = 300.0
 """A run that is out of data waits this long for an absent learner that still had some, in case it was preempted."""
 REJOIN_SECONDS = 30.0
 """How long after a syncer restart learners with data may take to reconnect, before the run counts as out of data."""
@@ -27,7 +27,7 @@ REJOIN_SECONDS = 30.0
 class Pacing:
     """Selects the pacer, the learner whose steps count as global steps, and converts its steps to global ones."""
 
-    starters: int = 0
+    initial_learners: int = 0
     """The number of learners at the start of the run; 0 until then."""
     passes_per_step: float = 0.0
     pacer: Member | None = None
@@ -36,8 +36,8 @@ class Pacing:
     def has_lost_pacer(self) -> bool:
         return self.pacer is not None and self.pacer.state in ("left", "lost")
 
-    def start_counting(self, starters: int, passes_per_step: float) -> None:
-        self.starters, self.passes_per_step = starters, passes_per_step
+    def start_counting(self, initial_learners: int, passes_per_step: float) -> None:
+        self.initial_learners, self.passes_per_step = initial_learners, passes_per_step
 
     def choose(self, members: Membership, quorum: int, now: float, *, is_recovering: bool) -> None:
         """Choose the learner whose steps count as global steps (the pacer).
@@ -67,11 +67,11 @@ class Pacing:
         return min(member.claimed_step + ahead, last_step)
 
     def to_json(self) -> list[Any]:
-        return [self.starters, self.passes_per_step, self.pacer.name if self.pacer else None]
+        return [self.initial_learners, self.passes_per_step, self.pacer.name if self.pacer else None]
 
     def load_json(self, row: list[Any], members: Membership) -> None:
-        starters, passes_per_step, pacer = row
-        self.start_counting(starters, passes_per_step)
+        initial_learners, passes_per_step, pacer = row
+        self.start_counting(initial_learners, passes_per_step)
         self.pacer = members.by_name.get(pacer)
 
 
@@ -108,4 +108,4 @@ def is_out_of_data(members: Membership, quorum: int, now: float, *, is_restarted
     if is_restarted and now - min(member.joined_at for member in joined) < REJOIN_SECONDS:
         return False  # learners that still have data may not have reconnected yet
     with_data = [member for member in joined if not member.is_out_of_data]
-    return all(now - member.heard_at >= RETURN_SECONDS for member in with_data)
+    return all(now - member.heard_at >= ABSENT_LEARNER_SECONDS for member in with_data)

@@ -237,12 +237,12 @@ class Member:
 
     @property
     def is_out_of_data(self) -> bool:
-        """Whether the learner is idle, and would stay idle even if the run leased more rows to it."""
+        """Whether the learner is idle, and would stay idle even if the run assigned more rows to it."""
         return self.is_idle and not (self.heartbeat and self.heartbeat.awaits_rows)
 
     @property
     def wants_rows(self) -> bool:
-        """Whether the learner can train on more dataset rows, and so should get a row lease (shared_epochs.py)."""
+        """Whether the learner can train on more dataset rows, and so should get a row assignment (shared_epochs.py)."""
         return self.is_present and not (self.is_out_of_data or self.leaving or self.is_excluded)
 
     @property

@@ -77,7 +77,7 @@ class OpenRounds:
 
     def accepting(self) -> list[OpenCall]:
         """Return the open rounds that still accept deltas, oldest first."""
-        return sorted((call for call in self.calls.values() if call.merge is None), key=lambda call: call.slot)
+        return sorted((call for call in self.calls.values() if call.merge is None), key=lambda call: call.round_id)
 
     def senders(self) -> set[Who]:
         """Return the learners that have a delta waiting to be merged."""
@@ -117,7 +117,7 @@ class OpenRounds:
             else:
                 called_at = max(now, call.begins_at - call.plan.leads.get(member.who, 0.0))
                 call.deferred[member.who] = called_at
-                member.link.record_call(call.slot, called_at, self._parameters[call.fragment])
+                member.link.record_call(call.round_id, called_at, self._parameters[call.fragment])
         call.release(now)
 
     # --- answers -----------------------------------------------------------------------------------------------------
@@ -129,7 +129,7 @@ class OpenRounds:
 
     def _refusal_of_answer(self, answer: Contribution) -> str:
         call = self.calls.get(answer.fragment)
-        if call is None or call.slot != answer.slot:
+        if call is None or call.round_id != answer.round_id:
             return "late"  # its round is over
         if call.merge is not None:
             return "late"  # its round has closed, and is being merged
@@ -371,9 +371,9 @@ class OpenRounds:
             yield from call.deferred.values()
 
     # --- results of merges -------------------------------------------------------------------------------------------
-    def merge_of(self, slot: int) -> ClosedRound:
-        """Return the merge in flight for round number `slot`. Raises LookupError if there is none."""
-        return {call.slot: call.merge for call in self.calls.values() if call.merge is not None}[slot]
+    def merge_of(self, round_id: int) -> ClosedRound:
+        """Return the merge in flight for round `round_id`. Raises LookupError if there is none."""
+        return {call.round_id: call.merge for call in self.calls.values() if call.merge is not None}[round_id]
 
     def merged(self, call: OpenCall, merge_seconds: float, log_seconds: float) -> None:
         """Remove a round whose merge has been booked, and record how long it took."""

@@ -120,11 +120,11 @@ def _decision_row(decision: Decision) -> list[Any]:
     match decision:
         case Called(call):
             deferred = sorted(name for name, _ in call.deferred)
-            return ["call", call.slot, call.fragment, call.version, call.attempt, call.t, deferred]
+            return ["call", call.round_id, call.fragment, call.version, call.attempt, call.t, deferred]
         case ClosedRound(call, answers, unreported):
-            return ["merge", call.slot, [list(a.who) for a in answers], [list(a.who) for a in unreported]]
+            return ["merge", call.round_id, [list(a.who) for a in answers], [list(a.who) for a in unreported]]
         case Abandoned(call, is_unmet):
-            return ["abandoned", call.slot, is_unmet]
+            return ["abandoned", call.round_id, is_unmet]
         case Lost(member):
             return ["lost", *member.who]
         case Drained():

@@ -180,10 +180,10 @@ class Rounds:
 
     # --- deltas and merges -------------------------------------------------------------------------------------------
     @recorded
-    def upload(self, who: Who, slot: int, now: float, *, share: float, size: int, waited_seconds: float) -> None:
+    def upload(self, who: Who, round_id: int, now: float, *, share: float, size: int, waited_seconds: float) -> None:
         """Time a learner's link: the first `share` of a delta (`size` bytes) has arrived, in time or not."""
         if (member := self.members.get(who)) is not None:
-            member.link.record_upload(slot, share, size, waited_seconds, now)
+            member.link.record_upload(round_id, share, size, waited_seconds, now)
 
     @recorded
     def answer(self, delta: Contribution) -> str:
@@ -200,15 +200,15 @@ class Rounds:
         return ""
 
     @recorded
-    def merged(self, slot: int, seconds: float, log_seconds: float = 0.0) -> None:
-        """Record that the merge of round number `slot` is durable, which advances its fragment's version.
+    def merged(self, round_id: int, seconds: float, log_seconds: float = 0.0) -> None:
+        """Record that the merge of round `round_id` is durable, which advances its fragment's version.
 
         Args:
-            slot: The call's slot.
+            round_id: The round's number.
             seconds: Time taken to compute the merge, which feeds xi_sync in equation 3.
             log_seconds: Time from the end of the merge until it was durable.
         """
-        merge = self.open.merge_of(slot)
+        merge = self.open.merge_of(round_id)
         if log_seconds >= self.open.latencies.outage_seconds:
             self.outage.ended()
         # A slow write must not use up the time for the last rounds, even if the storage is always this slow.
@@ -218,23 +218,23 @@ class Rounds:
         self.open.merged(merge.call, seconds, log_seconds)
 
     @recorded
-    def failed(self, slot: int, now: float) -> Called:
+    def failed(self, round_id: int, now: float) -> Called:
         """Request new deltas for a round whose merge was not finite. Raises Diverged if that keeps happening."""
-        return self.open.failed(self.open.merge_of(slot).call, now)
+        return self.open.failed(self.open.merge_of(round_id).call, now)
 
     # --- decisions of the syncer and the user ------------------------------------------------------------------------
     @recorded
-    def set_length(self, steps: int, starters: int, passes_per_step: float) -> None:
-        """Start a run of `steps` global steps with its first `starters` learners."""
-        self.clock.pacing.start_counting(starters, passes_per_step)
+    def set_length(self, steps: int, initial_learners: int, passes_per_step: float) -> None:
+        """Start a run of `steps` global steps with this many learners."""
+        self.clock.pacing.start_counting(initial_learners, passes_per_step)
         self.clock.set_length(steps)
 
     @recorded
-    def share_epochs(self, steps: int, starters: int, job: Sequence[Any], *, site: str = SHARED_SITE) -> None:
+    def share_epochs(self, steps: int, initial_learners: int, job: Sequence[Any], *, site: str = SHARED_SITE) -> None:
         """Start a run of `steps` global steps whose learners split the dataset's rows. `job` has a `Job`'s fields."""
-        self.shared = SharedEpochs(Job(*job), starters, self.settings.compensation, site=site)
+        self.shared = SharedEpochs(Job(*job), initial_learners, self.settings.compensation, site=site)
         self.shared.skip(Fraction(self.clock.t, steps))
-        self.clock.pacing.start_counting(starters, self.shared.job.epochs / steps)
+        self.clock.pacing.start_counting(initial_learners, self.shared.job.epochs / steps)
         self.clock.set_length(steps)
 
     @recorded
@@ -299,7 +299,7 @@ class Rounds:
         for call in self.open.accepting():
             decisions += self._settle(call, now)
         if now >= self._opens_at(now):
-            decisions += self._open_next_slot(now)
+            decisions += self._open_next_round(now)
         if self.ending.is_stopping:
             decisions += self._merge_last_deltas(now)
         elif self.ending.state == "draining":
@@ -335,19 +335,19 @@ class Rounds:
             return math.inf
         if not self.clock.step_seconds:
             return math.inf  # no learner has timed a step yet
-        if not self.open.has_room_for(self.clock.schedule.fragment_of(self.clock.slot)):
+        if not self.open.has_room_for(self.clock.schedule.fragment_of(self.clock.round_id)):
             return math.inf
         return self.clock.opens_at(self.members, now)
 
-    def _open_next_slot(self, now: float) -> Iterator[Decision]:
+    def _open_next_round(self, now: float) -> Iterator[Decision]:
         clock = self.clock
-        fragment, begins_at = clock.schedule.fragment_of(clock.slot), clock.begins_at(now)
+        fragment, begins_at = clock.schedule.fragment_of(clock.round_id), clock.begins_at(now)
         # Idle learners done with this fragment send nothing, so the plan omits them unless the quorum needs them.
         awaited = self.members.awaited()
         working = [member for member in awaited if not member.is_done_with(fragment)]
         members = working if len(working) >= self.settings.quorum else awaited
         plan = plan_round(
-            self.settings, self.sizes, members, slot=clock.slot, step=clock.step_seconds, begins_at=begins_at
+            self.settings, self.sizes, members, round_id=clock.round_id, step=clock.step_seconds, begins_at=begins_at
         )
         call = self._open(fragment, plan, begins_at, now)
         clock.round_opened(plan, begins_at, now)
@@ -355,7 +355,7 @@ class Rounds:
 
     def _open(self, fragment: int, plan: RoundPlan, begins_at: float, now: float) -> OpenCall:
         call = OpenCall(
-            slot=self.clock.take_slot(),
+            round_id=self.clock.take_round_id(),
             t=self.clock.t,
             fragment=fragment,
             version=self.accounts.versions[fragment],
@@ -411,7 +411,7 @@ class Rounds:
         return Call(
             run=self.settings.run,
             term=self.term,
-            slot=call.slot,
+            round_id=call.round_id,
             t=call.t,
             fragment=call.fragment,
             version=call.version,
@@ -424,15 +424,15 @@ class Rounds:
     def to_json(self, merges: Sequence[ClosedRound] = ()) -> dict[str, Any]:
         """Return the state from which another syncer continues, as it will be once `merges` are durable.
 
-        Open calls and held deltas are not kept. An open slot is called again unless a later one has been merged.
+        Open calls and held deltas are not kept. An open round is called again unless a later one has been merged.
         """
         accounts = copy.deepcopy(self.accounts) if merges else self.accounts
         for merge in merges:
             accounts.book(merge)
-        repeated = [call.slot for call in self.open.calls.values() if call.slot > accounts.merged_slot]
+        repeated = [call.round_id for call in self.open.calls.values() if call.round_id > accounts.merged_round]
         live = {member.name for member in self.members.staying()}
         return {
-            **self.clock.to_json(slot=min(repeated, default=self.clock.slot)),
+            **self.clock.to_json(round_id=min(repeated, default=self.clock.round_id)),
             **accounts.to_json(),
             "members": self.members.to_json(),
             "counters": self.members.counters.to_json(),

@@ -1,14 +1,14 @@
-"""Leases the rows of a run's epochs to its learners, and counts those that have been trained on. No I/O.
+"""Assigns the rows of a run's epochs to its learners, and counts those that have been trained on. No I/O.
 
-Each position (common/epochs.py) is unleased, in exactly one lease, or done. A lease holds about a minute of its
-learner's work, and is refilled when half of that is left. Near the end, it holds the learner's share of the remaining
-rows instead, so that all learners finish together.
+Each position (common/epochs.py) is unassigned, assigned to one learner, or done. An assignment holds about a minute of
+its learner's work, and is refilled when half of that is left. Near the end, it holds the learner's share of the
+remaining rows instead, so that all learners finish together.
 
-Example: 900 rows remain, all leased to a. Then b joins, which is twice as fast. Its share is 600 rows, and since none
-are unleased, it takes them from the end of a's lease. If b leaves, its unfinished rows are leased to a again.
+Example: 900 rows remain, all assigned to a. Then b joins, which is twice as fast. Its share is 600 rows, and since none
+are unassigned, it takes them from the end of a's assignment. If b leaves, its unfinished rows are assigned to a again.
 
 With extra passes, the sequence of positions continues beyond the script's epochs, and its end moves as learners come
-and go. If three learners as fast as a joined instead of b, the 900 rows would first be *stretched* to 1,429.
+and go. If three learners as fast as a joined instead of b, the 900 rows would first be extended to 1,429.
 
 Both sides repeat their whole state in each heartbeat. A lost message, or a restart from a log entry that is a few
 seconds old, therefore needs no handling of its own.
@@ -25,22 +25,22 @@ from typing import Any
 
 from ...common.config import MAX_DATASET_SIZE, Compensation
 from ...common.epochs import (
-    LEASED_RANGES,
+    ASSIGNED_RANGES,
+    AssignedRows,
     Job,
     JobState,
     Range,
-    RowLease,
     joined,
     round_up,
     size_of,
     split,
     without,
 )
-from .length import RETURN_SECONDS
+from .length import ABSENT_LEARNER_SECONDS
 from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
 
-LEASE_SECONDS, LEASE_STEPS = 60.0, 128
-"""A learner is assigned (leased) dataset rows for LEASE_SECONDS or LEASE_STEPS typical steps, whichever is longer:
+ASSIGNMENT_SECONDS, ASSIGNMENT_STEPS = 60.0, 128
+"""A learner is assigned dataset rows for ASSIGNMENT_SECONDS or ASSIGNMENT_STEPS typical steps, whichever is longer:
 enough for a syncer restart and for prefetching.
 """
 EXPIRY_SECONDS, EXPIRY_STEPS = 10.0, 32
@@ -49,7 +49,7 @@ typical steps, whichever is longer.
 """
 UNTIMED_STEP_SECONDS = 1.0
 """The step time assumed until a learner has timed a step, while all are loading data or compiling."""
-STRETCH_TOLERANCE = 0.01
+EPOCH_FACTOR_TOLERANCE = 0.01
 """Runs with several learners make extra passes over the data. These are replanned only if the remaining work would
 change by more than this fraction, since measured speeds fluctuate.
 """
@@ -57,51 +57,51 @@ change by more than this fraction, since measured speeds fluctuate.
 
 @dataclass
 class _Holder:
-    """The dataset rows that are assigned (leased) to one learner process, and its progress on them."""
+    """The dataset rows that are assigned to one learner process, and its progress on them."""
 
     incarnation: int
     counted_steps: float = 0
     ranges: list[Range] = field(default_factory=list)
     advanced_at: float = 0.0
-    """When the learner last completed a step on its leased rows, or was ready for one but had no rows."""
+    """When the learner last completed a step on its assigned rows, or was ready for one but had no rows."""
     speedup: float = 0.0
     """The rows per second of all learners, divided by this learner's; 0 while it does not take part in the job."""
     batch: float = 1.0
-    """The number of positions (dataset rows) that the learner covers in one step."""
+    """The number of rows that the learner covers in one step."""
     share: float = 1.0
-    """See `RowLease.share`."""
+    """See `AssignedRows.share`."""
 
 
 class SharedEpochs:
-    """Assigns (leases) dataset rows to learners and tracks their progress, in a run whose length is given in epochs.
+    """Assigns dataset rows to learners and tracks their progress, in a run whose length is given in epochs.
 
     Args:
         job: The size of the work.
-        starters: The number of learners at the start. A global step is as much work as one step of each of them.
+        initial_learners: The number of learners at the start. A global step is as much work as one step of each.
         compensation: See `RunSettings.compensation`.
         site: The first learner's `Member.site`, which identifies the dataset if that learner gave a hash.
 
     Attributes:
-        passes: Passes over the data by all learners, including steps on rows that were not leased.
+        passes: Passes over the data by all learners, including steps on rows that were not assigned.
         refills: Increases when a learner gets more rows, which must be announced at once.
         steps_per_second: Global steps per second, at the learners' current speeds.
     """
 
-    def __init__(self, job: Job, starters: int, compensation: Compensation, *, site: str) -> None:
-        self.job, self._starters = job, starters
+    def __init__(self, job: Job, initial_learners: int, compensation: Compensation, *, site: str) -> None:
+        self.job, self._initial_learners = job, initial_learners
         self.passes, self.refills, self.steps_per_second = 0.0, 0, 0.0
         self._compensation, self._site = compensation, site
         self._done, self._remaining, self._end = 0, job.total, job.total
         """Counted in rows over all epochs: those trained on, those still to train on, and the end of the plan."""
-        self._stretch = 1.0
-        self._unleased: list[Range] = [(0, job.total)]
+        self._epoch_factor = 1.0
+        self._unassigned: list[Range] = [(0, job.total)]
         self._holders: dict[str, _Holder] = {}
         self._learners = 1.0
 
     def skip(self, fraction: Fraction) -> None:
         """Start after this fraction of the job, because the run continues from a checkpoint of another run."""
         self._done, self.passes = math.floor(fraction * self.job.total), float(fraction) * self.job.epochs
-        self._unleased, self._remaining = [(self._done, self.job.total)], self.job.total - self._done
+        self._unassigned, self._remaining = [(self._done, self.job.total)], self.job.total - self._done
 
     @property
     def trained_epochs(self) -> float:
@@ -119,22 +119,22 @@ class SharedEpochs:
 
     def state(self) -> JobState:
         learners = 1.0 if self._compensation == "off" or self.job.keeps_steps else self._learners
-        return JobState(self._progress, size_of(self._unleased), learners, self._stretch)
+        return JobState(self._progress, size_of(self._unassigned), learners, self._epoch_factor)
 
-    def leases(self) -> tuple[RowLease, ...]:
+    def assignments(self) -> tuple[AssignedRows, ...]:
         return tuple(
-            RowLease(name, holder.incarnation, holder.speedup, tuple(holder.ranges[:LEASED_RANGES]), holder.share)
+            AssignedRows(name, holder.incarnation, holder.speedup, tuple(holder.ranges[:ASSIGNED_RANGES]), holder.share)
             for name, holder in self._holders.items()
             if holder.speedup
         )
 
     def update(self, members: Membership, quorum: int, returning: Collection[str], now: float) -> None:
-        """Count the rows in the learners' latest heartbeats, and then adjust the leases.
+        """Count the rows in the learners' latest heartbeats, and then adjust the assignments.
 
         Args:
             members: The run's members.
-            quorum: Below this many learners nothing is merged, so no rows are leased.
-            returning: The learners that have not reconnected to a restarted syncer yet. They keep their leases.
+            quorum: Below this many learners nothing is merged, so no rows are assigned.
+            returning: The learners that have not reconnected to a restarted syncer yet. They keep their assignments.
             now: The time in seconds.
         """
         self._track(members, now)
@@ -152,14 +152,14 @@ class SharedEpochs:
         expired_before = now - max(EXPIRY_SECONDS, EXPIRY_STEPS * step_seconds)
         active = prefer(workers, lambda m: m.state == "live" and self._holders[m.name].advanced_at >= expired_before)
         speeds = self._speeds(workers, step_seconds)
-        self._update_stretch(active, speeds)
+        self._update_epoch_factor(active, speeds)
         self._measure(active, speeds)
         self._refill(self._targets(active, speeds, step_seconds))
 
     def _workers(self, members: Membership, now: float) -> list[Member]:
         """Return the learners that are assigned dataset rows."""
         eligible = [member for member in members.by_name.values() if self._takes_part(member)]
-        if all(member.is_out_of_data or now - member.heard_at >= RETURN_SECONDS for member in eligible):
+        if all(member.is_out_of_data or now - member.heard_at >= ABSENT_LEARNER_SECONDS for member in eligible):
             # Nobody will train on the job's rows anymore. Steps on other data count instead, so that the run ends.
             eligible = list(members.by_name.values())
         return [member for member in eligible if member.wants_rows]
@@ -188,18 +188,18 @@ class SharedEpochs:
         """Return the part of its script's batch that a learner takes or, before it has timed a step, probably will."""
         if self.job.accumulation_steps > 1 and member.step_seconds:
             return member.batch_share
-        return 1 / min(self._starters, self.job.accumulation_steps)
+        return 1 / min(self._initial_learners, self.job.accumulation_steps)
 
     @property
     def _global_batch(self) -> float:
         """By how many rows the job advances in one global step."""
-        divisor = self.job.step_divisor(self._starters)
-        return divisor * self.job.total / self.job.steps / self.job.stretch(divisor, self._compensation)
+        divisor = self.job.step_divisor(self._initial_learners)
+        return divisor * self.job.total / self.job.steps / self.job.epoch_factor(divisor, self._compensation)
 
     @property
     def _progress(self) -> int:
         """The job's progress in rows, out of `job.total`. With extra passes over the data, each row counts for less."""
-        return max(0, self.job.total - round_up(self._remaining / self._stretch))
+        return max(0, self.job.total - round_up(self._remaining / self._epoch_factor))
 
     # --- counting ----------------------------------------------------------------------------------------------------
     def _track(self, members: Membership, now: float) -> None:
@@ -221,11 +221,11 @@ class SharedEpochs:
         """Mark the dataset rows that the learners have trained on as done."""
         reporters = [member for member in members.by_name.values() if not member.is_excluded]
         trained = joined(sorted(each for member in reporters if member.heartbeat for each in member.heartbeat.trained))
-        self._unleased, total = _advance(self._unleased, trained)
+        self._unassigned, total = _advance(self._unassigned, trained)
         for holder in self._holders.values():
             holder.ranges, count = _advance(holder.ranges, trained)
             total += count
-            if 2 * count >= holder.batch:  # a row now and then must not keep a whole lease from expiring
+            if 2 * count >= holder.batch:  # a row now and then must not keep a whole assignment from expiring
                 holder.advanced_at = now
         self._done += total
         self._remaining -= total
@@ -235,64 +235,66 @@ class SharedEpochs:
         timed = prefer(active, lambda member: member.step_seconds > 0)
         total = math.fsum(speeds[member.name] for member in timed)
         expected_total = math.fsum(speeds[member.name] for member in active)
-        is_starting = not self.passes and len(self._holders) < self._starters  # they are welcomed one by one
+        is_starting = not self.passes and len(self._holders) < self._initial_learners  # they are welcomed one by one
         for name, speed in speeds.items():
             self._holders[name].speedup = min(max(1.0, total / speed), self.job.steps)
-            self._holders[name].share = 1 / self._starters if is_starting else min(1.0, speed / expected_total)
+            self._holders[name].share = 1 / self._initial_learners if is_starting else min(1.0, speed / expected_total)
         # Unequal learners count as 1 / sum(weight ** 2) equal ones, and as one if they divide the batch by weight.
         weights = [speeds[member.name] / total for member in timed]
         batch_share = math.fsum(speeds[member.name] * self._batch_share(member) for member in timed) / total
         self._learners = max(1.0, batch_share / math.fsum(weight**2 for weight in weights))
-        self.steps_per_second = total / self._stretch / self._global_batch
+        self.steps_per_second = total / self._epoch_factor / self._global_batch
 
     # --- extra passes ------------------------------------------------------------------------------------------------
-    def _update_stretch(self, active: list[Member], speeds: Mapping[str, float]) -> None:
+    def _update_epoch_factor(self, active: list[Member], speeds: Mapping[str, float]) -> None:
         """Replan the extra passes over the data that learners of these speeds need. The run's progress is unchanged."""
         total = math.fsum(speeds[member.name] for member in active)
         step_divisor = total / max(speeds[member.name] / self._batch_share(member) for member in active)
-        wanted = self.job.stretch(step_divisor, self._compensation)
-        if self._remaining and not math.isclose(wanted, self._stretch, rel_tol=STRETCH_TOLERANCE):
-            work = self._remaining / self._stretch
+        wanted = self.job.epoch_factor(step_divisor, self._compensation)
+        if self._remaining and not math.isclose(wanted, self._epoch_factor, rel_tol=EPOCH_FACTOR_TOLERANCE):
+            work = self._remaining / self._epoch_factor
             self._move_end(round_up(work * wanted) - self._remaining)
-            self._stretch = max(1.0, self._remaining / work)
+            self._epoch_factor = max(1.0, self._remaining / work)
 
     def _move_end(self, change: int) -> None:
         """Lengthen or shorten the planned sequence of rows by `change`, but never below the script's epochs."""
         old, self._end = self._end, max(self.job.total, min(self._end + change, MAX_DATASET_SIZE))
         added, removed = joined([(old, self._end)]), joined([(self._end, old)])
-        self._unleased = without(joined([*self._unleased, *added]), removed)
+        self._unassigned = without(joined([*self._unassigned, *added]), removed)
         for holder in self._holders.values():
             holder.ranges = without(holder.ranges, removed)
-        self._remaining = size_of(self._unleased) + sum(size_of(holder.ranges) for holder in self._holders.values())
+        self._remaining = size_of(self._unassigned) + sum(size_of(holder.ranges) for holder in self._holders.values())
 
     # --- leasing -----------------------------------------------------------------------------------------------------
     def _targets(self, active: list[Member], speeds: Mapping[str, float], step_seconds: float) -> dict[str, int]:
-        """Return how many dataset rows each learner should hold, and shorten any lease of over twice the full size."""
+        """Return how many rows each learner should hold, and shorten any assignment of over twice the full size."""
         seconds_left = self._remaining / math.fsum(speeds[member.name] for member in active)
         # A lone learner holds all rows, so that it takes exactly its script's steps through an outage of any length.
-        lease_seconds = max(LEASE_SECONDS, LEASE_STEPS * step_seconds) if len(speeds) > 1 else seconds_left
+        assignment_seconds = (
+            max(ASSIGNMENT_SECONDS, ASSIGNMENT_STEPS * step_seconds) if len(speeds) > 1 else seconds_left
+        )
         for name, speed in speeds.items():
-            if size_of(self._holders[name].ranges) > 2 * (full := math.ceil(speed * lease_seconds)):
+            if size_of(self._holders[name].ranges) > 2 * (full := math.ceil(speed * assignment_seconds)):
                 self._release(self._holders[name], keep=full)  # or others would have to skip ahead to later epochs
 
         targets = dict.fromkeys(speeds, 0)
         for member in active:
             batch = self._batch(member)
-            steps = math.ceil(speeds[member.name] * min(seconds_left, lease_seconds) / batch - 1e-6)
+            steps = math.ceil(speeds[member.name] * min(seconds_left, assignment_seconds) / batch - 1e-6)
             targets[member.name] = math.ceil(max(1, steps) * batch)
         return targets
 
     def _refill(self, targets: Mapping[str, int]) -> None:
         """Give more dataset rows to learners that are running low: unassigned ones first, then others' surplus."""
-        is_last_lease = sum(targets.values()) >= self._remaining
+        is_last_assignment = sum(targets.values()) >= self._remaining
         for name, target in targets.items():
             holder = self._holders[name]
             missing = target - size_of(holder.ranges)
             if 2 * missing > target:
                 self._reclaim(missing, targets)
-            elif not is_last_lease:
+            elif not is_last_assignment:
                 continue
-            added, self._unleased = split(self._unleased, missing)
+            added, self._unassigned = split(self._unassigned, missing)
             holder.ranges = joined([*holder.ranges, *added])
             self.refills += bool(added)
 
@@ -300,7 +302,7 @@ class SharedEpochs:
         """Take dataset rows back from the learners furthest above their targets, until `wanted` are unassigned."""
         sizes = {name: size_of(self._holders[name].ranges) for name in targets}
         for name in sorted(targets, key=lambda name: targets[name] - sizes[name]):
-            missing = wanted - size_of(self._unleased)
+            missing = wanted - size_of(self._unassigned)
             if missing <= 0 or sizes[name] <= targets[name]:
                 return
             self._release(self._holders[name], keep=max(targets[name], sizes[name] - missing))
@@ -308,7 +310,7 @@ class SharedEpochs:
     def _release(self, holder: _Holder, *, keep: int) -> None:
         holder.ranges, released = split(holder.ranges, keep)
         if released:
-            self._unleased = joined(sorted([*self._unleased, *released]))
+            self._unassigned = joined(sorted([*self._unassigned, *released]))
 
     # --- recovery ----------------------------------------------------------------------------------------------------
     def resize(self, factor: Fraction) -> None:
@@ -316,16 +318,16 @@ class SharedEpochs:
         old = self.job
         total, steps = math.ceil(old.total * factor), math.ceil(old.steps * factor)
         self.job = old._replace(epochs=old.epochs * total / old.total, total=total, steps=steps)
-        self._move_end(round((total - old.total) * self._stretch))
+        self._move_end(round((total - old.total) * self._epoch_factor))
 
     def to_json(self) -> dict[str, Any]:
         return {
             "job": list(self.job),
-            "starters": self._starters,
+            "initial_learners": self._initial_learners,
             "site": self._site,
             "progress": [self._done, self.passes, self._learners],
-            "rest": [self._remaining, self._end, self._stretch],
-            "unleased": list(self._unleased),
+            "rest": [self._remaining, self._end, self._epoch_factor],
+            "unassigned": list(self._unassigned),
             "holders": [
                 [name, h.incarnation, h.counted_steps, h.ranges, h.speedup, h.share]
                 for name, h in self._holders.items()
@@ -334,10 +336,10 @@ class SharedEpochs:
 
     @classmethod
     def from_json(cls, state: Mapping[str, Any], compensation: Compensation, now: float) -> SharedEpochs:
-        epochs = cls(Job(*state["job"]), state["starters"], compensation, site=state["site"])
+        epochs = cls(Job(*state["job"]), state["initial_learners"], compensation, site=state["site"])
         epochs._done, epochs.passes, epochs._learners = state["progress"]
-        epochs._remaining, epochs._end, epochs._stretch = state["rest"]
-        epochs._unleased = joined(state["unleased"])
+        epochs._remaining, epochs._end, epochs._epoch_factor = state["rest"]
+        epochs._unassigned = joined(state["unassigned"])
         for name, incarnation, steps, ranges, speedup, share in state["holders"]:
             epochs._holders[name] = _Holder(incarnation, steps, joined(ranges), now, speedup, share=share)
         return epochs

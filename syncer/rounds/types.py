@@ -17,7 +17,7 @@ class Contribution:
 
     who: Who
     fragment: int
-    slot: int
+    round_id: int
     attempt: int
     base_version: int
     tokens_from: int
@@ -60,7 +60,7 @@ COVERED = tuple(f.name for f in fields(Contribution) if f.name not in ("who", "o
 class OpenCall:
     """One open round: the request (call) for a fragment's deltas, its timing, and the deltas received so far."""
 
-    slot: int
+    round_id: int
     t: int
     fragment: int
     version: int

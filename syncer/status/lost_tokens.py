@@ -23,11 +23,11 @@ class _Losses:
     seen: int
     seen_at: float
     cause: str = "late"
-    until_slot: float = 0.0
+    until_round: float = 0.0
     """The round number up to which newly lost tokens are still attributed to `cause`."""
     missed: float = 0.0
     """Tokens that missed a merge of their fragment, and have not been attributed to a cause yet."""
-    outage_until_slot: float = -1.0
+    outage_until_round: float = -1.0
     """The round number up to which newly lost tokens are attributed to an outage of the hub, instead of `cause`."""
     is_paused: bool = False
     """Whether the previous syncer was stopped on request, and the learner has not rejoined since."""
@@ -49,12 +49,12 @@ class LostTokenCauses:
             if was_stopped:
                 losses.cause, losses.is_paused = "left", True
             else:
-                losses.outage_until_slot = _end_of_aftermath(rounds)
+                losses.outage_until_round = _end_of_aftermath(rounds)
 
     def note_departure(self, rounds: Rounds, name: str) -> None:
         """Attribute a leaving learner's next lost tokens to its departure, even if it rejoins before `update`."""
         if (losses := self._names.get(name)) is not None:
-            losses.cause, losses.until_slot = "left", _end_of_aftermath(rounds)
+            losses.cause, losses.until_round = "left", _end_of_aftermath(rounds)
 
     def before_merge(self, rounds: Rounds, closed: ClosedRound) -> None:
         """Record the pending tokens of the learners that missed this round, to count them as late, not overwritten."""
@@ -68,21 +68,21 @@ class LostTokenCauses:
     def update(self, rounds: Rounds, known: dict[str, int], now: float, *, is_outage: bool) -> dict[str, int]:
         """Return `known`, the lost tokens by cause, with the newest ones added."""
         lost, totals = rounds.accounts.ledger.lost_by_name(), dict(known)
-        until_slot = _end_of_aftermath(rounds)
+        until_round = _end_of_aftermath(rounds)
         if is_outage:
             self._outage_at = now
         self._names = {name: self._names.get(name) or _Losses(None, 0, 0, now) for name in lost}
         for name, losses in self._names.items():
             member = rounds.members.by_name.get(name)
             fault = _fault(member, losses)
-            self._track_outage(member, losses, fault, until_slot, is_outage=is_outage)
+            self._track_outage(member, losses, fault, until_round, is_outage=is_outage)
             if fault:
-                losses.cause, losses.until_slot = fault, until_slot
+                losses.cause, losses.until_round = fault, until_round
             elif member is not None and member.heard_at <= losses.seen_at:
                 continue  # it may have died, which takes a few seconds to detect
-            elif rounds.clock.slot > losses.until_slot:
+            elif rounds.clock.round_id > losses.until_round:
                 losses.cause = "late"
-            cause = "outage" if rounds.clock.slot <= losses.outage_until_slot else losses.cause
+            cause = "outage" if rounds.clock.round_id <= losses.outage_until_round else losses.cause
             settled = lost[name] if fault else min(losses.seen, lost[name])
             increase = settled - losses.attributed
             explained = min(increase, math.ceil(losses.missed)) if cause == "late" else increase
@@ -94,21 +94,21 @@ class LostTokenCauses:
         return totals
 
     def _track_outage(
-        self, member: Member | None, losses: _Losses, fault: str, until_slot: float, *, is_outage: bool
+        self, member: Member | None, losses: _Losses, fault: str, until_round: float, *, is_outage: bool
     ) -> None:
         is_back = member is not None and not member.is_restored
         if losses.is_paused:
             losses.is_paused = not is_back
             if member and is_back and member.who == losses.who:  # it kept training without the syncer
-                losses.outage_until_slot = until_slot
+                losses.outage_until_round = until_round
         elif is_outage:
-            losses.outage_until_slot = until_slot
+            losses.outage_until_round = until_round
         elif member and is_back and member.heard_at > self._outage_at and fault in ("down", "left"):
-            losses.outage_until_slot = -1.0  # it has reached the hub since the outage, so this is a separate fault
+            losses.outage_until_round = -1.0  # it has reached the hub since the outage, so this is a separate fault
 
 
 def _end_of_aftermath(rounds: Rounds) -> int:
-    return rounds.clock.slot + AFTERMATH_CYCLES * rounds.clock.schedule.P
+    return rounds.clock.round_id + AFTERMATH_CYCLES * rounds.clock.schedule.P
 
 
 def _fault(member: Member | None, losses: _Losses) -> str:

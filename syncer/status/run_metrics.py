@@ -187,7 +187,7 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
         ended_early=rounds.ending.ended_early,
         sync_every=rounds.clock.schedule.H,
         sync_choice=rounds.clock.sync_choice,
-        cycles=rounds.clock.slot // rounds.clock.schedule.P,
+        cycles=rounds.clock.round_id // rounds.clock.schedule.P,
         quorum=settings.quorum,
         quorum_state=f"{able} of {settings.quorum}" if able < settings.quorum else "met",
         learners_live=len(members.live()),

@@ -83,7 +83,7 @@ class Telemetry:
             "merged",
             fragment=fragment.index,
             version=merged.version,
-            slot=closed.call.slot,
+            round_id=closed.call.round_id,
             step=t,
             contributors=len(names),
             learners=",".join(names[:16]),

@@ -306,7 +306,7 @@ class StatusTracker:
                 self._peak_lr = max(self._peak_lr, member.heartbeat.peak_lr)
 
     def _learner(self, rounds: Rounds, member: Member, awaited: Collection[str]) -> LearnerMetrics:
-        oldest_call = min(rounds.open.calls.values(), key=lambda call: call.slot, default=None)
+        oldest_call = min(rounds.open.calls.values(), key=lambda call: call.round_id, default=None)
         answer = oldest_call.answers.get(member.who) if oldest_call else None
         is_done = oldest_call is not None and member.is_done_with(oldest_call.fragment)
         return learner_metrics(
@@ -367,7 +367,7 @@ def _count_merge(sums: MetricsTracker, rounds: Rounds, closed: ClosedRound, now:
 
 
 def _cycle(rounds: Rounds) -> float:
-    return rounds.clock.slot / rounds.clock.schedule.P
+    return rounds.clock.round_id / rounds.clock.schedule.P
 
 
 def _waiting_for(syncer: SyncerState, about_hub: dict[str, Any], rounds: Rounds | None) -> str:

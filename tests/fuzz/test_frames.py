@@ -158,13 +158,13 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
     heartbeats = [m for m in heard if isinstance(m, SyncerHeartbeat)]
     calls = [m for m in heard if isinstance(m, Call)]
     term = heartbeats[-1].term if heartbeats else 1
-    call = calls[-1] if calls else Call(run=RUN, term=term, slot=1, t=1, fragment=0, version=1, attempt=1)
+    call = calls[-1] if calls else Call(run=RUN, term=term, round_id=1, t=1, fragment=0, version=1, attempt=1)
     who: dict[str, Any] = {"run": RUN, "name": name, "incarnation": incarnation}
     part = split(b"\0" * 64)[0]
     update: dict[str, Any] = {
         "run": RUN,
         "term": term,
-        "slot": call.slot,
+        "round_id": call.round_id,
         "t": call.t,
         "version": call.version + 1,
         "fragment": call.fragment,
@@ -189,7 +189,7 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
         Delta(
             **who,
             term=term,
-            slot=call.slot,
+            round_id=call.round_id,
             attempt=call.attempt,
             base_version=call.version,
             tokens_from=0,

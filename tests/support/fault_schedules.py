@@ -111,13 +111,13 @@ class Schedule:
     def ends_by(self) -> float:
         """Upper bound of the time of the final model.
 
-        A slot opens each H / P steps. Its round takes two steps of the slowest learner, one to adopt the last version
+        A round opens each H / P steps. Its round takes two steps of the slowest learner, one to adopt the last version
         and one to answer, and the grace window. Fetching and calling again have doubled their waits in the meantime.
         """
         H, P, slowest = self.settings.sync_every, self.settings.fragments, max(self.step_seconds.values())
-        slots = math.ceil(self.settings.steps * P / H) + P
+        rounds = math.ceil(self.settings.steps * P / H) + P
         round_seconds = max(H / P, 2) * slowest + self.settings.grace_seconds + 4 * self.latency_seconds
-        return self.calm_at + 60 + slots * (round_seconds + 2 * self.storage_seconds)
+        return self.calm_at + 60 + rounds * (round_seconds + 2 * self.storage_seconds)
 
 
 def any_schedule(random: Random) -> Schedule:

@@ -54,7 +54,7 @@ class Source:
             Update(
                 run="r",
                 term=1,
-                slot=0,
+                round_id=0,
                 t=0,
                 fragment=self.fragment,
                 version=self.version,

@@ -155,7 +155,7 @@ def read(socket: Socket) -> list[list[bytes]]:
 HEARTBEAT = SyncerHeartbeat(run="run", term=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
 
 
-CALL = Call(run="run", term=1, slot=1, t=1, fragment=3, version=1, attempt=1)
+CALL = Call(run="run", term=1, round_id=1, t=1, fragment=3, version=1, attempt=1)
 
 
 ABOUT: dict[str, Any] = {"run": "run", "incarnation": 1, "term": 1}

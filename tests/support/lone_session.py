@@ -38,9 +38,11 @@ class Lone:
         me = Identity(run="r", name="me", incarnation=1, layout=layout)
         self.session = Session(DetachedLink(me, self.mailbox), joined, local_model, optimizer)
 
-    def call(self, slot: int) -> None:
+    def call(self, round_id: int) -> None:
         """What it is called for from its next step on."""
-        self.mailbox.open_calls([Call(run="r", term=1, slot=slot, t=0, fragment=0, version=self.version, attempt=1)])
+        self.mailbox.open_calls(
+            [Call(run="r", term=1, round_id=round_id, t=0, fragment=0, version=self.version, attempt=1)]
+        )
 
     def answers(self) -> Sequence[Capture]:
         """What it has captured since the last time."""

@@ -124,10 +124,10 @@ def malformed(run: str, genuine: Delta, trap: Path) -> Iterator[Frames]:
         b"\xde"
         + struct.pack(">H", len(rows) + 2)
         + header[3 if header[:1] == b"\xde" else 1 :]
-        + (msgpack.packb("slot") + msgpack.packb(1)) * 2,
+        + (msgpack.packb("round_id") + msgpack.packb(1)) * 2,
         msgpack.packb(7),
         msgpack.packb(msgpack.ExtType(1, b"x" * 10)),
-        msgpack.packb({**rows, "slot": msgpack.Timestamp(1, 2)}),
+        msgpack.packb({**rows, "round_id": msgpack.Timestamp(1, 2)}),
         pickle.dumps(_Pickled(trap)),
     ):
         yield [topic, bad, payload]
@@ -149,7 +149,7 @@ def malformed(run: str, genuine: Delta, trap: Path) -> Iterator[Frames]:
         {"codec": "f32\n"},
         {"tokens_to": 2**64 - 1},
         {"steps_to": 1.5},
-        {"slot": None},
+        {"round_id": None},
         {"attempt": -1},
         {"term": True},
         {"protocol": 2},
@@ -189,7 +189,7 @@ def altered(genuine: Delta) -> Iterator[dict[str, Any]]:
     yield {"base_version": max(0, genuine.base_version - 50)} if genuine.base_version > 2 else {"base_version": 2**50}
     yield {"term": 0}
     yield {"term": genuine.term + 1000}
-    yield {"slot": genuine.slot + 10**6}
+    yield {"round_id": genuine.round_id + 10**6}
     yield {"attempt": genuine.attempt + 1000}
     yield {"incarnation": genuine.incarnation % 2**52 + 1}
     yield {"name": "stranger"}

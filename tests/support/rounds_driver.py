@@ -53,12 +53,12 @@ class Worker:
             t=self.t,
         )
 
-    def answer(self, slot: int, attempt: int, fragment: int) -> Contribution:
+    def answer(self, round_id: int, attempt: int, fragment: int) -> Contribution:
         begin = self.since[fragment]
         return Contribution(
             who=self.who,
             fragment=fragment,
-            slot=slot,
+            round_id=round_id,
             attempt=attempt,
             base_version=self.versions[fragment],
             tokens_from=begin * TOKENS,
@@ -106,14 +106,14 @@ class RoundsDriver:
             for action in actions:
                 if isinstance(action, ClosedRound):
                     self.merges.append(action)
-                    self.rounds.merged(action.call.slot, 0.01)
+                    self.rounds.merged(action.call.round_id, 0.01)
             done += actions
         self.actions += done
         return done
 
     def answer(self, worker: Worker, fragment: int) -> str:
         call = self.rounds.open.calls[fragment]
-        return self.rounds.answer(worker.answer(call.slot, call.attempt, fragment))
+        return self.rounds.answer(worker.answer(call.round_id, call.attempt, fragment))
 
     def adopt_all(self) -> None:
         for worker in self.workers.values():

@@ -20,9 +20,9 @@ def pending(session: Session) -> Boundary:
 def wait_for_call(session: Session, call: Call) -> None:
     def is_heard() -> bool:
         calls = pending(session).calls
-        return any((c.term, c.slot, c.attempt) == (call.term, call.slot, call.attempt) for c in calls)
+        return any((c.term, c.round_id, c.attempt) == (call.term, call.round_id, call.attempt) for c in calls)
 
-    wait_for(is_heard, f"{session.name} hears the call for slot {call.slot}")
+    wait_for(is_heard, f"{session.name} hears the call for round {call.round_id}")
 
 
 def wait_for_update(session: Session, fragment: int, version: int) -> None:

@@ -165,12 +165,12 @@ def meet(up: PublishSocket, down: SubscribeSocket, message: Message) -> None:
     wait_for(lambda: not take_all(down) and not down.socket.poll(50), "the trial messages are through")
 
 
-def update(slot: int = 0, payload: bytes | memoryview = b"payload", **changed: Any) -> Update:
+def update(round_id: int = 0, payload: bytes | memoryview = b"payload", **changed: Any) -> Update:
     rows: dict[str, Any] = {
         "run": "run",
         "term": 1,
-        "slot": slot,
-        "t": slot,
+        "round_id": round_id,
+        "t": round_id,
         "fragment": 3,
         "version": 1,
         "base_version": 0,
@@ -188,7 +188,7 @@ def delta(payload: bytes = b"12345678", **changed: Any) -> Delta:
         "name": "node1",
         "incarnation": 7,
         "term": 1,
-        "slot": 4,
+        "round_id": 4,
         "attempt": 1,
         "base_version": 2,
         "fragment": 3,

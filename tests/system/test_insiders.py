@@ -126,7 +126,7 @@ def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, m
             for c in (m.calls if isinstance(m, SyncerHeartbeat) else (m,))
             if isinstance(c, Call)
         ]
-        return max(calls, key=lambda c: (c.slot, c.attempt), default=None)
+        return max(calls, key=lambda c: (c.round_id, c.attempt), default=None)
 
     def tell() -> None:
         heartbeat = LearnerHeartbeat(**who, term=1, local_steps=4, tokens=512, step_seconds=0.05, **spent)
@@ -142,7 +142,7 @@ def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, m
             answer = Delta(
                 **who,
                 term=call.term,
-                slot=call.slot,
+                round_id=call.round_id,
                 attempt=call.attempt,
                 base_version=call.version,
                 tokens_from=0,
@@ -269,7 +269,7 @@ def test_while_one_key_holder_floods_the_others_train_on(run: KeyedRun, mallory:
     who: dict[str, Any] = {"run": RUN, "name": "mallory", "incarnation": 5}
     big = split(bytes(CHUNK_BYTES))[0]
     order: dict[str, Any] = {
-        "slot": 1,
+        "round_id": 1,
         "attempt": 1,
         "base_version": 1,
         "tokens_from": 0,

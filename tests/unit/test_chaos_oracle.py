@@ -18,7 +18,7 @@ GOODBYE = Goodbye(run="r", name="a", incarnation=1, reason="finished", local_ste
 
 
 def merge(version: int, start: int, end: int, payload: bytes = b"x") -> list[Message]:
-    common: dict[str, Any] = {"run": "r", "term": 1, "slot": 0, "fragment": 0, "codec": "f32", **split(payload)[0]}
+    common: dict[str, Any] = {"run": "r", "term": 1, "round_id": 0, "fragment": 0, "codec": "f32", **split(payload)[0]}
     common["base_version"] = version - 1
     return [
         Delta(name="a", incarnation=1, attempt=1, tokens_from=start, tokens_to=end, steps_from=0, steps_to=1, **common),

@@ -72,8 +72,8 @@ def test_what_was_sent_just_before_closing_still_goes_out() -> None:
         link = uplink(own, broker.address.bulk_in)
         meet(link, down, update())
         broker.stop_in_its_tracks()  # so that much of it still waits in the uplink when that is closed
-        for slot in range(24):
-            assert link.send(update(slot=slot, payload=bytes(2**20)))
+        for round_id in range(24):
+            assert link.send(update(round_id=round_id, payload=bytes(2**20)))
         link.close()
         closing = threading.Thread(target=own.term, daemon=True)
         closing.start()
@@ -165,13 +165,13 @@ def test_a_full_queue_says_no_and_loses_nothing_of_what_it_took() -> None:
         meet(up, down, update())
         broker.stop_in_its_tracks()
         taken = 0
-        while up.send(update(slot=taken + 1, payload=bytes(2**20))):
+        while up.send(update(round_id=taken + 1, payload=bytes(2**20))):
             taken += 1
             assert taken < 100, "a stopped broker must not let the sender's queue grow without bound"
         broker.go_on()
         arrived: list[Message] = []
         wait_for(lambda: len(take_all(down, arrived)) >= taken, "all that was taken arrives")
-        assert [message.slot for message in arrived] == list(range(1, taken + 1))  # type: ignore[attr-defined]
+        assert [message.round_id for message in arrived] == list(range(1, taken + 1))  # type: ignore[attr-defined]
         assert down.gaps == 0
 
 
@@ -183,16 +183,16 @@ def test_a_writable_buffer_is_sent_as_it_was_then_whatever_is_written_into_it_la
         scratch = bytearray(b"\x01" * 2**20)
         broker.stop_in_its_tracks()
         sent = 0
-        for slot in range(12):  # more than the system's own buffers hold, so that some wait in the uplink's queue
-            sent += up.send(update(slot=slot, payload=memoryview(scratch)))
-            scratch[:] = bytes([slot + 2]) * 2**20
+        for round_id in range(12):  # more than the system's own buffers hold, so that some wait in the uplink's queue
+            sent += up.send(update(round_id=round_id, payload=memoryview(scratch)))
+            scratch[:] = bytes([round_id + 2]) * 2**20
         broker.go_on()
         arrived: list[Message] = []
         wait_for(lambda: len(take_all(down, arrived)) >= sent, "everything arrives", 30)
         assert not down.rejected, "checksums hold"
         for message in arrived:
             assert isinstance(message, Update)
-            assert bytes(message.payload) == bytes([message.slot + 1]) * 2**20
+            assert bytes(message.payload) == bytes([message.round_id + 1]) * 2**20
 
 
 def test_a_large_immutable_payload_and_an_empty_one_arrive_whole() -> None:
@@ -250,9 +250,9 @@ def test_a_run_or_a_learner_never_receives_what_another_with_a_longer_name_is_se
             replace(heartbeat, run="a1"),
         ):
             assert up_control.send(other)
-        assert up_bulk.send(update(run="a", name="n1", slot=77))
+        assert up_bulk.send(update(run="a", name="n1", round_id=77))
         assert up_control.send(heartbeat)
-        assert next_of(bulk).slot == 77, "the first that comes is our own"  # type: ignore[attr-defined]
+        assert next_of(bulk).round_id == 77, "the first that comes is our own"  # type: ignore[attr-defined]
         heard = next_of(control)
         assert isinstance(heard, SyncerHeartbeat)
         assert heard.run == "a"
@@ -373,8 +373,8 @@ def test_malformed_messages_are_counted_by_reason_reported_and_skipped() -> None
             [topic, msgpack.packb(msgpack.unpackb(header) | {"protocol": 99}), b"payload"],
         ):
             up.socket.send_multipart(frames)
-        assert up.send(update(slot=7))
-        assert next_of(down).slot == 7  # type: ignore[attr-defined]
+        assert up.send(update(round_id=7))
+        assert next_of(down).round_id == 7  # type: ignore[attr-defined]
         assert down.rejected == {"header": 1, "frames": 1, "chunk": 1, "checksum": 1, "topic": 1, "protocol": 1}
         assert [reason for _, reason in told] == ["header", "frames", "chunk", "checksum", "topic", "protocol"]
         assert told[0][0] == topic

@@ -73,7 +73,9 @@ def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
     ],
     ids=["shuffled", "more batches than rows", "packed", "in blocks", "endless"],
 )
-def test_each_batch_is_trained_once_wherever_the_leases_end(sampler: Callable[[], Any], visits: int, cut: int) -> None:
+def test_each_batch_is_trained_once_wherever_the_assignments_end(
+    sampler: Callable[[], Any], visits: int, cut: int
+) -> None:
     batches = train(sampler(), ((0, cut), (80, 100))) + train(sampler(), ((cut, 80),))
     assert sorted(row for batch in batches for row in batch) == sorted(2 * visits * list(range(ROWS)))
 

@@ -20,7 +20,7 @@ from decoupled_diloco.common.config import (
     RunSettings,
     TaskSettings,
 )
-from decoupled_diloco.common.epochs import Job, JobState, RowLease
+from decoupled_diloco.common.epochs import AssignedRows, Job, JobState
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.hardware import ALL_CORES, Hardware
 from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, split
@@ -79,7 +79,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "name": NAMES,
     "sequence": COUNTS,
     "term": COUNTS,
-    "slot": COUNTS,
+    "round_id": COUNTS,
     "t": COUNTS,
     "steps": COUNTS,
     "fragment": FRAGMENTS,
@@ -111,11 +111,11 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "downlink": st.tuples(st.integers(0, 2**53), st.integers(0, 2**53)),
     "echo": st.none() | SECONDS,
     "leaving": st.booleans(),
-    "starters": COUNTS,
+    "initial_learners": COUNTS,
     "job": st.none()
     | st.builds(Job, COUNTS, st.floats(1e-9, 1e12), INCARNATIONS, INCARNATIONS, INCARNATIONS, st.booleans()),
     "job_state": st.none() | st.builds(JobState, COUNTS, COUNTS, st.floats(1, 1e4), st.floats(1, 3)),
-    "leases": tuples(st.builds(RowLease, NAMES, INCARNATIONS, st.floats(1, 1e4), RANGES, st.floats(0, 1))),
+    "assignments": tuples(st.builds(AssignedRows, NAMES, INCARNATIONS, st.floats(1, 1e4), RANGES, st.floats(0, 1))),
     "accumulation_steps": st.integers(1, 2**32),
     "share_steps": st.booleans(),
     "batch_share": st.floats(2**-32, 1),
@@ -411,7 +411,7 @@ def test_seconds_that_are_no_finite_number_are_malformed(value: Any) -> None:
 
 
 def test_a_call_inside_a_heartbeat_is_checked_like_any_other() -> None:
-    call = Call(run="run", term=1, slot=1, t=1, fragment=1, version=1, attempt=1)
+    call = Call(run="run", term=1, round_id=1, t=1, fragment=1, version=1, attempt=1)
     heartbeat = SyncerHeartbeat(
         run="run", term=1, state="running", t=1, steps=9, step_seconds=0.1, syncer=1, calls=(call,)
     )
@@ -455,7 +455,7 @@ def test_no_run_fragment_or_learner_is_a_prefix_of_another() -> None:
 def test_chunks_in_any_order_and_repeated_make_the_payload_again(size: int) -> None:
     payload = bytes(i * 31 % 251 for i in range(1000)) * (size // 1000 + 1)
     parts = [
-        Update(run="r", term=1, slot=1, t=1, fragment=1, version=1, base_version=0, codec="f32", digest="", **part)
+        Update(run="r", term=1, round_id=1, t=1, fragment=1, version=1, base_version=0, codec="f32", digest="", **part)
         for part in split(payload[:size])
     ]
     assembly = Assembly(size)
@@ -485,7 +485,7 @@ def test_the_largest_heartbeat_and_update_of_the_most_learners_and_calls_can_be_
     learners = most_learners(fragments, calls)
     assert most_calls(fragments, learners) >= calls
     names = named(learners)
-    far: dict[str, Any] = dict.fromkeys(("term", "slot", "t", "version"), MAX_COUNT) | {"run": "r" * 40}
+    far: dict[str, Any] = dict.fromkeys(("term", "round_id", "t", "version"), MAX_COUNT) | {"run": "r" * 40}
     asked = Call(
         **far,
         fragment=MAX_FRAGMENTS,

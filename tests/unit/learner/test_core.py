@@ -293,10 +293,12 @@ def test_a_learner_keeps_its_copy_if_a_syncer_starts_on_empty_or_outdated_storag
 
 def test_a_learner_takes_nothing_from_an_ignored_syncer_of_the_same_term(joined: Talk) -> None:
     joined.hear(heartbeat(versions=(), syncer=2), 101.0)
-    joined.hear(Call(run="r", term=1, slot=5, t=5, fragment=0, version=5, attempt=1), 102.0)
+    joined.hear(Call(run="r", term=1, round_id=5, t=5, fragment=0, version=5, attempt=1), 102.0)
     [part] = split(bytes(CODECS["int4"].most_bytes(len(VECTOR))))
     joined.hear(
-        Update(run="r", term=1, slot=4, t=4, fragment=0, version=5, base_version=4, codec="int4", digest="0", **part),
+        Update(
+            run="r", term=1, round_id=4, t=4, fragment=0, version=5, base_version=4, codec="int4", digest="0", **part
+        ),
         102.1,
     )
     sent = joined.kinds(102.2)

@@ -12,7 +12,7 @@ ME = ("me", 7)
 
 
 def call(**more: Any) -> Call:
-    rows: dict[str, Any] = {"run": "r", "term": 1, "slot": 4, "t": 4, "fragment": 0, "version": 3, "attempt": 1}
+    rows: dict[str, Any] = {"run": "r", "term": 1, "round_id": 4, "t": 4, "fragment": 0, "version": 3, "attempt": 1}
     return Call(**(rows | more))
 
 
@@ -40,7 +40,7 @@ def test_an_answer_covers_what_was_done_since_the_adoption() -> None:
     assert kept.captured(call()) == (Counts(0, 0), Counts(3, 30))
     kept.adopted(0, 4)
     kept.count(5)
-    assert kept.captured(call(slot=5, version=4)) == (Counts(3, 30), Counts(4, 35))
+    assert kept.captured(call(round_id=5, version=4)) == (Counts(3, 30), Counts(4, 35))
 
 
 def test_after_a_rebase_the_interval_begins_at_the_merged_capture() -> None:
@@ -49,7 +49,7 @@ def test_after_a_rebase_the_interval_begins_at_the_merged_capture() -> None:
     kept.count(10)
     kept.adopted(0, 4, since=at)
     kept.count(10)
-    assert kept.captured(call(slot=9, version=4)) == (Counts(2, 20), Counts(4, 40))
+    assert kept.captured(call(round_id=9, version=4)) == (Counts(2, 20), Counts(4, 40))
 
 
 def test_each_attempt_is_answered_once_and_a_new_one_with_a_new_capture() -> None:

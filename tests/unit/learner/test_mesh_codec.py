@@ -28,7 +28,7 @@ from decoupled_diloco.learner.state.mailbox import Capture, PublicFragment
 from torch import Tensor
 
 RANKS = 8
-CALL = Call(run="r", term=1, slot=0, t=0, fragment=0, version=0, attempt=1, contributors=())
+CALL = Call(run="r", term=1, round_id=0, t=0, fragment=0, version=0, attempt=1, contributors=())
 ODD = {"a": (37, 50), "b": (3,), "c": (5, 300), "unsharded": (200,), "d": (64, 256)}
 TRANSFORMER = {"embedding": (1001, 576), "norm": (576,), "up": (1536, 576), "down": (576, 1536)}
 

@@ -22,15 +22,15 @@ FRAGMENT = balanced_plan(LAYOUT, 1).fragments[0]
 ME = Identity(run="r", name="me", incarnation=7, layout=LAYOUT)
 
 
-def call(slot: int = 1, attempt: int = 1, fragment: int = 0, **more: Any) -> Call:
-    return Call(run="r", term=1, slot=slot, t=0, fragment=fragment, version=3, attempt=attempt, **more)
+def call(round_id: int = 1, attempt: int = 1, fragment: int = 0, **more: Any) -> Call:
+    return Call(run="r", term=1, round_id=round_id, t=0, fragment=fragment, version=3, attempt=attempt, **more)
 
 
 def answer(to: Call) -> list[Delta]:
     delta = Delta(
         **ME.sender,
         term=1,
-        slot=to.slot,
+        round_id=to.round_id,
         attempt=to.attempt,
         fragment=0,
         base_version=3,
@@ -49,17 +49,17 @@ def answered(*calls: Call) -> Outbox:
     for each in calls:
         answers.add_call(each, 0.0)
         answers.answer(each, answer(each), 0.0)
-        assert sent(answers, 0.0) == [each.slot]
+        assert sent(answers, 0.0) == [each.round_id]
     return answers
 
 
 def sent(answers: Outbox, now: float) -> list[int]:
-    """Send everything that is due, and return the slot of each message."""
-    slots = []
+    """Send everything that is due, and return the round of each message."""
+    round_ids = []
     while isinstance(message := answers.sender.peek(now), Delta):
         answers.sender.sent(message, now)
-        slots.append(message.slot)
-    return slots
+        round_ids.append(message.round_id)
+    return round_ids
 
 
 def test_a_call_that_no_heartbeat_lists_has_closed_and_its_answer_is_forgotten() -> None:

@@ -93,7 +93,9 @@ def test_a_run_that_has_no_length_yet_is_not_over() -> None:
 
 def test_the_pacer_does_not_train_on_while_the_end_is_being_logged() -> None:
     clock = RunClock()
-    last = SyncerHeartbeat(run="run", term=1, state="running", t=9, steps=10, step_seconds=0.1, syncer=1, starters=1)
+    last = SyncerHeartbeat(
+        run="run", term=1, state="running", t=9, steps=10, step_seconds=0.1, syncer=1, initial_learners=1
+    )
     clock.receive(replace(last, pacer=("a", 1)), 0.0, is_pacer=True)
     clock.count_step(0.1)
     clock.receive(replace(last, t=10), 0.1)

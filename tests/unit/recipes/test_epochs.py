@@ -98,7 +98,7 @@ def test_the_warm_up_takes_at_most_a_tenth_of_the_shared_run(rows: int, warm_up:
 
 
 @pytest.mark.parametrize("rows", [40, 100])
-def test_starters_with_different_data_each_see_all_of_theirs(rows: int) -> None:
+def test_initial_learners_with_different_data_each_see_all_of_theirs(rows: int) -> None:
     run = Run(2)
     first, second = add(run, rows), add(run, 100, data="b")
     run.finish()

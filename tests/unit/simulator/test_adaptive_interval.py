@@ -41,7 +41,7 @@ def intervals_of(run: VirtualRun) -> list[int]:
     def checked_size(message: Message) -> int:
         if clock.schedule != schedules[-1]:
             schedules.append(clock.schedule)
-            assert clock.slot % clock.schedule.P == 0, "H changes at a cycle boundary"
+            assert clock.round_id % clock.schedule.P == 0, "H changes at a cycle boundary"
         if isinstance(message, SyncerHeartbeat) and (H := message.chosen_sync_every) and intervals[-1:] != [H]:
             intervals.append(H)
             if run.storage is not None:

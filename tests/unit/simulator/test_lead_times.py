@@ -34,7 +34,7 @@ def cluster(
 
 
 def last_cycles(run: VirtualRun, cycles: int = 3) -> list[ClosedRound]:
-    """Run to the end, and return the rounds of the last regular cycles in slot order."""
+    """Run to the end, and return the rounds of the last regular cycles in round order."""
     rounds, merge = [], run.store.merge
 
     def record(closed: ClosedRound, weighting: Weighting) -> Any:
@@ -43,7 +43,7 @@ def last_cycles(run: VirtualRun, cycles: int = 3) -> list[ClosedRound]:
 
     run.store.merge = record  # type: ignore[method-assign, assignment]
     run.run()
-    return sorted((each for each in rounds if not each.call.drains), key=lambda each: each.call.slot)[-cycles * H :]
+    return sorted((each for each in rounds if not each.call.drains), key=lambda each: each.call.round_id)[-cycles * H :]
 
 
 def merged_steps(rounds: list[ClosedRound]) -> dict[int, float]:

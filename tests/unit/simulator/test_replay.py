@@ -91,7 +91,7 @@ def test_a_good_merge_that_is_said_to_have_failed_is_reported(changed: Callable[
     for line in path.read_text().splitlines():
         row = json.loads(line)
         if row["what"] == "version":
-            said.append(json.dumps({"what": "failed", "now": 1e9, "slot": row["slot"]}))
+            said.append(json.dumps({"what": "failed", "now": 1e9, "round_id": row["round_id"]}))
             break
         said.append(line)
     path.write_text("\n".join(said) + "\n")

@@ -80,7 +80,7 @@ def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
     run.finish(*run.learners)
     assert near.session.local_steps == pytest.approx(150, rel=0.05)
     clock = run.rounds.clock
-    assert clock.t / (clock.slot - 4) == pytest.approx(clock.schedule.steps_between, rel=0.15)
+    assert clock.t / (clock.round_id - 4) == pytest.approx(clock.schedule.steps_between, rel=0.15)
 
 
 def test_scripts_without_a_length_start_together_and_take_the_steps_of_the_run() -> None:

@@ -101,7 +101,7 @@ def test_a_lost_chunk_of_a_delta_costs_one_chunk(lost: int) -> None:
 def test_a_delta_that_waits_in_front_of_a_thin_uplink_is_not_sent_again() -> None:
     path = Recorded(machines={"a": Machine(up_mbit=0.01, rtt_ms=4000)})
     run_on(path, 8, "a", codec_up="f32").run()
-    sent = Counter((m.slot, m.attempt, m.chunk) for _, _, m in path.chunks if isinstance(m, Delta))
+    sent = Counter((m.round_id, m.attempt, m.chunk) for _, _, m in path.chunks if isinstance(m, Delta))
     assert set(sent.values()) == {1}
 
 

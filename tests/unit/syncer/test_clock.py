@@ -1,4 +1,4 @@
-"""When the run's clock opens a slot."""
+"""When the run's clock opens a round."""
 
 from __future__ import annotations
 

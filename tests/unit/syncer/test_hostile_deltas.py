@@ -51,7 +51,7 @@ class TamperedRun(VirtualNetwork):
         """Each update, and the fragment's values after it."""
         self.resets: list[str] = []
         """The learners that were ordered to reset."""
-        self.altered_slots: set[int] = set()
+        self.altered_rounds: set[int] = set()
         self.learners = {name: SteadyLearner() for name in "ab"}
         self._alter = alter
         tampered = self
@@ -72,7 +72,7 @@ class TamperedRun(VirtualNetwork):
     def to_syncer(self, link: VirtualLink, message: Message) -> float:
         altered = self._alter(message) if link.name == "a" else message
         if isinstance(message, Delta) and altered is not message:
-            self.altered_slots.add(message.slot)
+            self.altered_rounds.add(message.round_id)
         return super().to_syncer(link, altered)
 
     def record(self, message: Message) -> None:
@@ -81,8 +81,8 @@ class TamperedRun(VirtualNetwork):
         elif isinstance(message, Notice) and message.kind == "reset":
             self.resets.append(message.name)
 
-    def contributors(self, slots: Iterable[int]) -> set[str]:
-        return {name for update in self.updates if update.slot in slots for name, *_ in update.contributors}
+    def contributors(self, round_ids: Iterable[int]) -> set[str]:
+        return {name for update in self.updates if update.round_id in round_ids for name, *_ in update.contributors}
 
 
 def starting_with(delta: Delta, bits: bytes) -> Delta:
@@ -113,7 +113,7 @@ def check_rejected(reason: str, forge: Callable[[Delta], Delta], codec: str = "i
 
     run = TamperedRun(alter, codec_up=codec)
     assert run.rejected["a", reason]
-    assert run.contributors(run.altered_slots) == {"b"}
+    assert run.contributors(run.altered_rounds) == {"b"}
     assert all(torch.isfinite(vector).all() for vector in run.updates.values())
 
 
@@ -174,7 +174,7 @@ def test_several_invalid_deltas_in_a_row_reset_their_learner(invalid: int, reset
 
     run = TamperedRun(alter, codec_up="int4")
     assert run.resets == resets
-    assert run.contributors(range(max(run.altered_slots) + 1, 100)) == {"a", "b"}
+    assert run.contributors(range(max(run.altered_rounds) + 1, 100)) == {"a", "b"}
 
 
 def test_a_learner_that_reports_other_bits_than_the_run_s_is_reset() -> None:

@@ -143,7 +143,7 @@ def test_no_report_that_the_wire_takes_stops_the_round_machine(
             whole = Contribution(
                 who=("a", 1),
                 fragment=call.fragment,
-                slot=call.slot,
+                round_id=call.round_id,
                 attempt=call.attempt,
                 base_version=0,
                 tokens_from=0,

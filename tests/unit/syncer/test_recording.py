@@ -10,7 +10,7 @@ from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.run.tape import read_tape
-from decoupled_diloco.syncer.rounds.length import RETURN_SECONDS
+from decoupled_diloco.syncer.rounds.length import ABSENT_LEARNER_SECONDS
 from decoupled_diloco.syncer.rounds.recording import open_tape
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from diloco_lab.simulator.replay import ReplayedRounds
@@ -53,4 +53,4 @@ def test_a_tick_that_ends_the_run_without_a_decision_is_recorded(tmp_path: Path)
             driver.rounds.heartbeat(idle, driver.now)
             driver.tick()
             driver.tick(1.0)
-        assert driver.now == 100 + RETURN_SECONDS
+        assert driver.now == 100 + ABSENT_LEARNER_SECONDS

@@ -49,7 +49,7 @@ class StoredRun:
             header: dict[str, Any] = {
                 "run": "tiny",
                 "term": 1,
-                "slot": 0,
+                "round_id": 0,
                 "t": self.step,
                 "fragment": p,
                 "codec": "int4",

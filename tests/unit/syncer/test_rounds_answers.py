@@ -17,10 +17,10 @@ def test_each_reason_of_refusal_is_given_and_changes_nothing() -> None:
     w0 = h.workers["w0"]
     p = h.open_one()
     call = h.rounds.open.calls[p]
-    good = w0.answer(call.slot, call.attempt, p)
+    good = w0.answer(call.round_id, call.attempt, p)
     before = json.dumps(h.rounds.to_json())
     assert h.rounds.open.refusal(replace(good, who=("w0", 999))) == "stranger"
-    assert h.rounds.open.refusal(replace(good, slot=call.slot + 1)) == "late"
+    assert h.rounds.open.refusal(replace(good, round_id=call.round_id + 1)) == "late"
     assert h.rounds.open.refusal(replace(good, attempt=2)) == "attempt"
     assert h.rounds.open.refusal(replace(good, base_version=call.version + 1)) == "stale"
     assert h.rounds.open.refusal(replace(good, tokens_to=good.tokens_from)) == "empty"
@@ -46,12 +46,12 @@ def test_each_reason_of_refusal_is_given_and_changes_nothing() -> None:
 
     h.adopt_all()
     again = next_call_of_p()
-    assert h.rounds.open.refusal(replace(good, slot=again.slot, base_version=again.version)) == "overlap"
+    assert h.rounds.open.refusal(replace(good, round_id=again.round_id, base_version=again.version)) == "overlap"
     for _ in range(MAX_LAG):
         merge(p)
         again = next_call_of_p()
     h.step(w0)
-    new_work = w0.answer(again.slot, 1, p)
+    new_work = w0.answer(again.round_id, 1, p)
     assert h.rounds.open.refusal(replace(new_work, base_version=again.version - MAX_LAG)) == ""
     assert h.rounds.open.refusal(replace(new_work, base_version=again.version - MAX_LAG - 1)) == "stale"
 
@@ -102,7 +102,7 @@ def test_a_learner_that_lies_about_its_tokens_is_left_out_and_named() -> None:
     h = driven(2, grace_seconds=0.5)
     p = h.open_one()
     call = h.rounds.open.calls[p]
-    liar = replace(h.workers["w0"].answer(call.slot, call.attempt, p), tokens_to=10**12)
+    liar = replace(h.workers["w0"].answer(call.round_id, call.attempt, p), tokens_to=10**12)
     assert h.rounds.answer(liar) == ""
     h.answer(h.workers["w1"], p)
     h.tick()
@@ -115,7 +115,7 @@ def test_an_answer_in_somebodys_name_that_cannot_count_gives_way_to_the_genuine_
     h = driven(1)
     p = h.open_one()
     call, worker = h.rounds.open.calls[p], h.workers["w0"]
-    genuine = worker.answer(call.slot, call.attempt, p)
+    genuine = worker.answer(call.round_id, call.attempt, p)
     assert h.rounds.answer(replace(genuine, tokens_to=10**12, outer_gradient="forged")) == ""
     assert not of(h.tick(), ClosedRound)
     assert h.rounds.answer(genuine) == ""
@@ -169,5 +169,5 @@ def test_a_storage_outage_is_relative_to_the_usual_latency(usual: float, last: f
         assert h.answer(h.workers["w0"], p) == ""
         h.now += 0.001
         (closed,) = of(h.rounds.tick(h.now), ClosedRound)
-        h.rounds.merged(closed.call.slot, 0.01, seconds)
+        h.rounds.merged(closed.call.round_id, 0.01, seconds)
     assert h.rounds.open.calls[h.open_one()].follows_outage == is_outage

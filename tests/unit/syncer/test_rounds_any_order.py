@@ -66,7 +66,7 @@ class AnyOrder(RuleBasedStateMachine):
         assert whos == sorted(whos)
         assert len({w[0] for w in whos}) >= self.h.rounds.settings.quorum
         for a in merge.answers:
-            assert a.slot == merge.call.slot
+            assert a.round_id == merge.call.round_id
             assert a.attempt == merge.call.attempt
             spans = self.merged.setdefault((a.who, a.fragment), [])
             assert all(a.tokens_from >= end or a.tokens_to <= begin for begin, end in spans), "merged twice"
@@ -98,7 +98,7 @@ class AnyOrder(RuleBasedStateMachine):
         for worker in self.h.workers.values():
             for p in list(self.h.rounds.open.calls):
                 call = self.h.rounds.open.calls[p]
-                answer = worker.answer(call.slot, call.attempt, p)
+                answer = worker.answer(call.round_id, call.attempt, p)
                 self.h.rounds.answer(answer)
                 if len(self.recorded) < 50 and worker is self._worker(pick):
                     self.recorded.append(answer)
@@ -110,14 +110,14 @@ class AnyOrder(RuleBasedStateMachine):
 
     @precondition(lambda self: self.recorded)
     @rule(pick=st.integers(0, 49), shift=st.integers(-20, 20))
-    def forge_the_newest_slot_with_an_old_interval(self, pick: int, shift: int) -> None:
+    def forge_the_newest_round_with_an_old_interval(self, pick: int, shift: int) -> None:
         old = self.recorded[pick % len(self.recorded)]
         call = self.h.rounds.open.calls.get(old.fragment)
         if call is not None:
             begin = max(0, old.tokens_from + shift)
             forged = replace(
                 old,
-                slot=call.slot,
+                round_id=call.round_id,
                 attempt=call.attempt,
                 base_version=call.version,
                 tokens_from=begin,

@@ -33,7 +33,7 @@ def test_the_first_call_waits_until_every_welcomed_learner_has_done_one_timed_st
     assert len(of(h.tick(), Called)) == 1
 
 
-def test_slots_keep_the_pace_of_the_typical_learner_however_fast_answers_come() -> None:
+def test_rounds_keep_the_pace_of_the_typical_learner_however_fast_answers_come() -> None:
     h = driven()
     opened = []
     for tenth in range(200):
@@ -91,7 +91,7 @@ def test_no_more_than_tau_calls_are_open_and_the_schedule_waits_meanwhile() -> N
         for worker in h.workers.values():
             h.step(worker)
     assert len(h.rounds.open.calls) == 2
-    assert h.rounds.clock.slot == 2
+    assert h.rounds.clock.round_id == 2
 
 
 def test_a_round_closes_at_once_when_every_live_learner_has_answered() -> None:
@@ -150,7 +150,7 @@ def test_below_the_quorum_nothing_is_merged_and_old_captures_are_dropped_at_each
     assert not h.merges
     assert call.attempt > 1
     assert not call.answers
-    old = h.workers["w0"].answer(call.slot, 1, p)
+    old = h.workers["w0"].answer(call.round_id, 1, p)
     assert h.rounds.answer(old) == "attempt"
     newcomer = h.join("w2", 77)
     h.step(newcomer, 2)
@@ -170,7 +170,7 @@ def test_answers_that_travel_for_longer_than_a_round_are_merged_all_the_same(tra
         for called in of(h.tick(min(max(0.1, travel_seconds / 50), 2.0)), Called):
             call = called.call
             for worker in h.workers.values():
-                answer = worker.answer(call.slot, call.attempt, call.fragment)
+                answer = worker.answer(call.round_id, call.attempt, call.fragment)
                 under_way.append((h.now + travel_seconds, answer))
         for merge in of(h.actions[-20:], ClosedRound):
             if len(attempts) < len(h.merges) and merge is h.merges[-1]:

@@ -119,7 +119,7 @@ def test_a_resumed_machine_continues_with_books_and_versions() -> None:
     resumed.resume(saved, h.now)
     assert resumed.accounts.versions == h.rounds.accounts.versions
     assert resumed.accounts.ledger.account("w0") == h.rounds.accounts.ledger.account("w0")
-    assert resumed.clock.slot <= h.rounds.clock.slot
+    assert resumed.clock.round_id <= h.rounds.clock.round_id
 
 
 def test_a_finished_run_that_is_extended_trains_all_added_steps() -> None:
@@ -163,7 +163,7 @@ def test_a_learner_that_comes_back_under_its_name_after_a_resume_leaves_nothing_
     )
 
 
-def test_a_syncer_that_stops_opens_no_new_slot() -> None:
+def test_a_syncer_that_stops_opens_no_new_round() -> None:
     h = driven(2)
     p = h.open_one()
     h.rounds.stop()

@@ -29,7 +29,7 @@ def test_the_runs_clock_starts_with_the_earliest_first_step() -> None:
     assert summary(metrics)["seconds"] == 6
 
 
-def test_only_what_a_gap_has_beyond_two_slots_counts_against_the_uptime() -> None:
+def test_only_what_a_gap_has_beyond_two_rounds_counts_against_the_uptime() -> None:
     metrics = MetricsTracker(10, steps_between=1.0)
     metrics.record_first_step(0.5, 0.5)
     for now in (1.0, 2.0, 2.5, 7.5, 10.0):

@@ -16,9 +16,9 @@ from rounds_driver import SIZES, RoundsDriver, Worker, driven
 JOB = Job(rows=100_000, epochs=1.0, total=100_000, steps=10_000)
 
 
-def started(starters: int = 1) -> tuple[RoundsDriver, Worker]:
+def started(initial_learners: int = 1) -> tuple[RoundsDriver, Worker]:
     driver = driven(0)
-    driver.rounds.share_epochs(JOB.steps, starters, JOB)
+    driver.rounds.share_epochs(JOB.steps, initial_learners, JOB)
     return driver, driver.join("honest", 1)
 
 
@@ -27,10 +27,12 @@ def report(driver: RoundsDriver, worker: Worker, *trained: Range, steps: int = 1
     driver.rounds.heartbeat(replace(worker.heartbeat(), trained=trained), driver.now)
 
 
-@pytest.mark.parametrize(("names", "starters"), [(1, 1), (20, 1), (1, 16)])
+@pytest.mark.parametrize(("names", "initial_learners"), [(1, 1), (20, 1), (1, 16)])
 @pytest.mark.parametrize("epochs_per_step", [5e-324, 1e-4, 1e15])
-def test_absurd_speeds_and_rows_beyond_the_end_do_not_count(names: int, starters: int, epochs_per_step: float) -> None:
-    driver, honest = started(starters)
+def test_absurd_speeds_and_rows_beyond_the_end_do_not_count(
+    names: int, initial_learners: int, epochs_per_step: float
+) -> None:
+    driver, honest = started(initial_learners)
     liars = [Worker(f"liar-{number}", 2 + number, step_seconds=1e-9) for number in range(names)]
     for liar in liars:
         driver.rounds.join(*liar.who, driver.now, epochs_per_step=epochs_per_step)
@@ -44,7 +46,7 @@ def test_absurd_speeds_and_rows_beyond_the_end_do_not_count(names: int, starters
     assert shared is not None
     assert 0 < shared.global_step(JOB.steps) <= driver.rounds.clock.t <= 10
     heartbeat = SyncerHeartbeat(run="run", term=1, state="running", t=0, steps=1, step_seconds=0, syncer=1)
-    heartbeat = replace(heartbeat, job=shared.job, job_state=shared.state(), leases=shared.leases())
+    heartbeat = replace(heartbeat, job=shared.job, job_state=shared.state(), assignments=shared.assignments())
     assert frames.decode(frames.encode(heartbeat)) == heartbeat, "the liars cannot make the heartbeat invalid"
 
 
@@ -53,7 +55,7 @@ def test_scattered_reports_do_not_grow_the_state() -> None:
     for start in range(1, 400, 2):
         report(driver, worker, (start, start + 1))
     assert driver.rounds.shared is not None
-    assert [lease.ranges for lease in driver.rounds.shared.leases()] == [((0, JOB.total),)]
+    assert [assignment.ranges for assignment in driver.rounds.shared.assignments()] == [((0, JOB.total),)]
 
 
 @pytest.mark.parametrize(("done", "steps"), [(100_000, 15_000), (30_000, 15_000), (30_000, 5000)])
@@ -67,17 +69,17 @@ def test_another_length_at_a_restart_changes_the_epochs(done: int, steps: int) -
     driver.join("honest", 2)
     assert rounds.shared is not None
     assert (rounds.is_running, rounds.clock.t, rounds.shared.job.epochs) == (True, done // 10, steps / JOB.steps)
-    assert [lease.ranges for lease in rounds.shared.leases()] == [((done, 10 * steps),)]
+    assert [assignment.ranges for assignment in rounds.shared.assignments()] == [((done, 10 * steps),)]
 
 
-def test_a_learner_that_claims_a_huge_batch_hoards_the_rows_only_until_its_lease_expires() -> None:
+def test_a_learner_that_claims_a_huge_batch_hoards_the_rows_only_until_its_assignment_expires() -> None:
     driver, honest = started()
     driver.rounds.join("liar", 2, driver.now, epochs_per_step=1.0)
     liar, shared = Worker("liar", 2, step_seconds=1.0), driver.rounds.shared
     assert shared is not None
     for second in range(300):
         driver.tick(1.0)
-        leases = {lease.name: lease.ranges for lease in shared.leases()}
-        assert leases["honest"] or second <= EXPIRY_STEPS
-        report(driver, honest, *split(leases["honest"], 10)[0])
-        report(driver, liar, *split(leases["liar"], 1)[0])
+        assignments = {assignment.name: assignment.ranges for assignment in shared.assignments()}
+        assert assignments["honest"] or second <= EXPIRY_STEPS
+        report(driver, honest, *split(assignments["honest"], 10)[0])
+        report(driver, liar, *split(assignments["liar"], 1)[0])

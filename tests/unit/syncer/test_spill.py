@@ -206,7 +206,7 @@ def test_incomplete_deltas_of_many_names_stay_within_the_budget(tmp_path: Path) 
     assembler, names = DeltaAssembler(model), [f"key-{number}" for number in range(100)]
     values = torch.randn(2**20)
     parts = split(bytes_of(CODECS["f32"].encode_delta(torch.zeros(2**20), values)))
-    header: dict[str, Any] = {"run": "tiny", "incarnation": 1, "term": 1, "slot": 0, "fragment": 0, "codec": "f32"}
+    header: dict[str, Any] = {"run": "tiny", "incarnation": 1, "term": 1, "round_id": 0, "fragment": 0, "codec": "f32"}
     header |= {"base_version": 0, "tokens_from": 0, "tokens_to": 1, "steps_from": 0, "steps_to": 1}
     before = anonymous_bytes()
     for number, name in enumerate(names):
@@ -225,8 +225,8 @@ def test_a_learner_s_incomplete_delta_is_replaced_by_its_next_one(attempt: int) 
     assembler = DeltaAssembler(GlobalModel.from_version_zero(plan, settings(codec_up="f32"), vectors(plan), b""))
     header: dict[str, Any] = {"run": "tiny", "name": "a", "incarnation": 1, "term": 1, "codec": "f32"}
     header |= {"base_version": 0, "tokens_from": 0, "tokens_to": 1, "steps_from": 0, "steps_to": 1}
-    first = Delta(slot=0, fragment=0, attempt=attempt, **header, **split(bytes_of(values))[0])
-    second = replace(first, incarnation=2) if attempt == LAST_DELTA else replace(first, slot=3)
+    first = Delta(round_id=0, fragment=0, attempt=attempt, **header, **split(bytes_of(values))[0])
+    second = replace(first, incarnation=2) if attempt == LAST_DELTA else replace(first, round_id=3)
     assembler.take(first, ["a"])
     assert 0 not in assembler.missing(first)
     assembler.take(second, ["a"])

@@ -70,12 +70,12 @@ def test_sixteen_subscribers_get_every_update_in_order() -> None:
             meet(up, subscriber, update())
         for subscriber in subscribers:
             take_all(subscriber)
-        for slot in range(1, 33):
-            assert up.send(update(slot=slot, payload=bytes(2**18)))
+        for round_id in range(1, 33):
+            assert up.send(update(round_id=round_id, payload=bytes(2**18)))
         for subscriber in subscribers:
             arrived: list[Message] = []
             wait_for(lambda: len(take_all(subscriber, arrived)) >= 32, "all arrive")  # noqa: B023 - called at once
-            assert [message.slot for message in arrived] == list(range(1, 33))  # type: ignore[attr-defined]
+            assert [message.round_id for message in arrived] == list(range(1, 33))  # type: ignore[attr-defined]
             assert subscriber.gaps == 0
 
 
@@ -89,7 +89,7 @@ def test_the_broker_lets_a_kind_through_on_its_own_plane_only(kind: str) -> None
 
 
 CALL_TOPIC, CALL_HEADER = (
-    bytes(f) for f in encode(Call(run="run", term=1, slot=1, t=1, fragment=3, version=1, attempt=1))
+    bytes(f) for f in encode(Call(run="run", term=1, round_id=1, t=1, fragment=3, version=1, attempt=1))
 )
 
 

@@ -42,7 +42,7 @@ def exchange(sender: LinkThread, receiver: LinkThread, message: Update | Delta) 
 
     def arrived() -> bool:
         sender.send(message)
-        return any(isinstance(got, type(message)) and got.slot == message.slot for got in receiver.received)
+        return any(isinstance(got, type(message)) and got.round_id == message.round_id for got in receiver.received)
 
     wait_for(arrived, f"the {message.KIND} arrives")
 
@@ -54,8 +54,8 @@ def test_a_broker_killed_and_started_again_is_found_by_both_directions_while_the
         try:
             for life in range(1, 4):
                 wait_for(lambda: learner.is_connected and syncer.is_connected, "both hear the broker")
-                exchange(syncer, learner, update(slot=life))
-                exchange(learner, syncer, delta(slot=life))
+                exchange(syncer, learner, update(round_id=life))
+                exchange(learner, syncer, delta(round_id=life))
                 broker.kill()
                 wait_for(
                     lambda: not learner.is_connected and not syncer.is_connected, "both know that the broker is gone"
@@ -95,7 +95,7 @@ while True:
         first = message.sequence
         print("hears", flush=True)
     count += 1
-    if message.slot == 2**40:
+    if message.round == 2**40:
         break
 print(json.dumps({"first": first, "last": message.sequence, "received": count, "gaps": down.gaps}), flush=True)
 """
@@ -120,9 +120,11 @@ def test_a_stopped_receiver_costs_a_bounded_queue_and_the_others_keep_pace_and_i
             sleeper.send_signal(signal.SIGSTOP)
             before, gaps = broker.resident_bytes(), healthy.gaps
             arrived = 0
-            for slot in range(messages):  # at most two are on their way: libzmq notes with a delay what was read
-                wait_for(lambda slot=slot: up.send(update(slot=slot, payload=chunk)), "the broker takes it")  # type: ignore[misc]
-                while slot + 1 - arrived >= 2:
+            for round_id in range(messages):  # at most two are on their way: libzmq notes with a delay what was read
+                wait_for(
+                    lambda round_id=round_id: up.send(update(round_id=round_id, payload=chunk)), "the broker takes it"
+                )  # type: ignore[misc]
+                while round_id + 1 - arrived >= 2:
                     healthy.socket.poll(1000)
                     arrived += len(take_all(healthy))
             wait_for(lambda: not take_all(healthy) and not healthy.socket.poll(50), "the last ones are through")
@@ -132,7 +134,7 @@ def test_a_stopped_receiver_costs_a_bounded_queue_and_the_others_keep_pace_and_i
 
             sleeper.send_signal(signal.SIGCONT)
             wait_for(
-                lambda: up.send(update(slot=2**40)) and sleeper.poll() is not None, "it wakes up and hears the end"
+                lambda: up.send(update(round_id=2**40)) and sleeper.poll() is not None, "it wakes up and hears the end"
             )
             told = json.loads(sleeper.stdout.read())
             assert told["gaps"] > messages / 2, "it knows how much it missed"

@@ -40,7 +40,7 @@ def test_a_new_attempt_is_answered_with_a_new_capture(syncer: ManualSyncer, me: 
     me.step()
     syncer.wait_for(Delta)
     delta = me.answer(syncer)
-    assert (delta.slot, delta.attempt, summary(delta)) == (0, 2, (0, 2, 2))
+    assert (delta.round_id, delta.attempt, summary(delta)) == (0, 2, (0, 2, 2))
 
 
 @one_fragment
@@ -58,7 +58,7 @@ def test_a_contributor_adopts_what_its_work_went_into_before_it_answers_again(
     me.step()
     me.step()
     assert summary(syncer.delta()) == (4, 5, 1)
-    assert {delta.base_version for delta in syncer.all_of(Delta, slot=1)} == {1}
+    assert {delta.base_version for delta in syncer.all_of(Delta, round_id=1)} == {1}
 
 
 @one_fragment
@@ -69,7 +69,7 @@ def test_a_learner_that_did_not_contribute_may_answer_from_an_older_anchor(
     you.answer(syncer)
     syncer.merge()
     delta = me.answer(syncer)
-    assert (delta.slot, delta.base_version) == (1, 0)
+    assert (delta.round_id, delta.base_version) == (1, 0)
 
 
 def test_what_is_sent_is_the_model_as_it_was_at_its_capture(syncer: ManualSyncer, me: Trainer) -> None:

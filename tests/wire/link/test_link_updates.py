@@ -60,9 +60,9 @@ def test_messages_under_a_lower_term_are_ignored(syncer: ManualSyncer, me: Train
     syncer.restart()
     syncer.wait_for(LearnerHeartbeat, term=2)
     syncer.drops = lambda message: isinstance(message, SyncerHeartbeat)  # each one would replace the list of calls
-    syncer.say(Call(run="r", term=1, slot=70, t=0, fragment=1, version=0, attempt=1))
+    syncer.say(Call(run="r", term=1, round_id=70, t=0, fragment=1, version=0, attempt=1))
     me.hears(syncer.call())
-    assert [call.slot for call in pending(me.session).calls] == [0]
+    assert [call.round_id for call in pending(me.session).calls] == [0]
 
 
 def test_a_learner_whose_copy_differs_is_reset_and_answers_again(syncer: ManualSyncer, me: Trainer) -> None:

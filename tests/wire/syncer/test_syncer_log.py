@@ -32,7 +32,7 @@ def test_nothing_is_published_while_the_storage_is_away(
             return bool((run.core.wal.waiting or run.core.wal.writing) and events("log_failed"))
 
         wait_for(is_reported, "a merge waits for the log, and the outage is reported")
-        assert {m.slot for m in a.heard if isinstance(m, Update)} <= {first.slot}
+        assert {m.round_id for m in a.heard if isinstance(m, Update)} <= {first.round_id}
         assert run.versions == before
         assert len(events("log_failed")) == len(events("merged")) == 1
         if is_stopped:
@@ -47,7 +47,7 @@ def test_nothing_is_published_while_the_storage_is_away(
             cause = events("log_failed")[0]["message"]
             wait_for(lambda: any(cause in event["message"] for event in events("blocked")), "the stall is explained")
             (tmp_path / "away").rename(folder)
-            a.wait_heard(Update, lambda update: update.slot > first.slot)
+            a.wait_heard(Update, lambda update: update.round_id > first.round_id)
             wait_for(lambda: events("log_recovered"), "the end of the outage is logged")
 
 

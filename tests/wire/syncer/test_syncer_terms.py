@@ -36,7 +36,7 @@ def test_a_killed_syncer_continues_with_the_published_model_and_ledger(tmp_path:
         run.start()
         assert a.wait_heard(SyncerHeartbeat, lambda b: b.term > last.term).t >= last.t
         assert state() == before
-        assert a.merge().slot > last.slot
+        assert a.merge().round_id > last.round_id
 
 
 def test_an_empty_directory_never_begins_a_run_that_is_served_elsewhere(
