@@ -55,6 +55,7 @@ nav:
           - train/running.md
           - train/run-length.md
           - train/gpus.md
+          - train/gpu-report.md
           - train/mesh.md
           - train/sites.md
           - train/dashboard.md

@@ -1,4 +1,4 @@
-"""The README's section about containers, pasted as it stands, beside a second project; both end by themselves."""
+"""The basic commands of the README and the Compose page, pasted as they stand, beside a second project."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from waiting import wait_for
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(900)]
 SECTION = (ROOT / "README.md").read_text("utf-8").partition("## With containers\n")[2].partition("\n## ")[0]
 COMMANDS = re.findall(r"^    (.*)$", SECTION, re.MULTILINE)
+PAGE_COMMANDS = re.findall(r"^    (docker .*)$", (ROOT / "docs/operate/compose.md").read_text("utf-8"), re.MULTILINE)
 LEARNERS = 5
 """Two at first, two more, and one from this machine."""
 
@@ -55,7 +56,11 @@ class Terminal:
 
 
 def test_the_section_pasted_line_by_line_works_beside_a_second_project(build_files: list[str], place: Path) -> None:
-    up, look, status, scale, key, join, copy, down = COMMANDS
+    up, look, key, join = COMMANDS
+    status, scale, copy, down = (
+        next(command for command in PAGE_COMMANDS if command.endswith(ending))
+        for ending in (" status run", " learner=4", " results", " down")
+    )
     assert up == "docker compose -f compose/compose.yaml up --build"
     # Below the quorum nothing is merged: the run cannot end before everybody has come, however slow this machine is.
     results, text = place / "second", place / "text.txt"
