@@ -44,17 +44,18 @@ class LoadedWeights:
             if entry is None:
                 continue
             if type(module).__name__.rstrip("123d").endswith("Norm") or "lora_B" in path:
-                if _varies(values := _sample(entry)):
-                    constants.append((entry, values))
+                constants.append((entry, _sample(entry)))
             elif "bias" in own and "weight" in own and _varies(values := _sample(entry)):
                 # The default initializer writes once, and load_state_dict() again. So does the broadcast of DDP.
                 is_rewritten = not (in_mesh or entry.tensor.is_inference()) and entry.tensor._version > 1  # noqa: SLF001
                 default_bound = ROUNDING / math.sqrt(max(1, math.prod(own["weight"].shape[1:])))
                 if values.abs().max() > (NEGLIGIBLE_BIAS if is_rewritten else default_bound):
                     biases.append((entry, values))
-        self._samples = constants + biases
+        # Biases count only in the absence of better evidence, because a custom initializer looks like loading. For
+        # example, transformers initializes the new head of a pretrained ResNet twice.
+        self._samples = [(entry, values) for entry, values in constants if _varies(values)] if constants else biases
         # Rank 0 holds the first elements however the model is sharded.
-        heads = [values[:2] for _, values in constants or biases]
+        heads = [values[:2] for _, values in self._samples]
         self.id = digest(torch.cat(heads))[:16] if heads else ""
 
     def first_replaced(self) -> str | None:

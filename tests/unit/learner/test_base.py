@@ -110,3 +110,17 @@ def test_loaded_weights_are_told_from_random_ones(build: Callable[[], nn.Module]
     torch.optim.SGD(trained.parameters(), lr=1e-4).step()
     model.load_state_dict(trained.state_dict())
     assert is_loaded(model)
+
+
+@pytest.mark.parametrize("is_pretrained", [False, True])
+def test_a_new_head_with_its_own_initializer_does_not_count_as_loaded(*, is_pretrained: bool) -> None:
+    norm, head = nn.LayerNorm(8), nn.Linear(8, 4)
+    model = nn.Sequential(norm, head)
+    if is_pretrained:
+        nn.init.normal_(norm.bias)
+    head.reset_parameters()
+    loaded = LoadedWeights(model, inventory(model), in_mesh=False)
+    head.reset_parameters()
+    assert loaded.first_replaced() is None
+    nn.init.normal_(norm.bias)
+    assert loaded.first_replaced() == ("0.bias" if is_pretrained else None)
