@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from adapted import BATCH, LENGTH, KilledRows, Model, learn, loss
+from adapted import BATCH, LENGTH, KilledRows, Model, learn, learn_from_a_stream, loss
 from run import check_token_ledger
 from safetensors.torch import load_file
 from syncer_run import syncer_run
@@ -55,3 +55,21 @@ def test_a_killed_learner_costs_the_run_neither_its_end_nor_its_result(tmp_path:
     assert summary["tokens_reported"] == sum(row["tokens_reported"] for row in summary["learners"])
     assert summary["learners"][1]["local_steps"] <= KILLED_AT
     assert disturbed == pytest.approx(undisturbed, rel=0.02)
+
+
+@pytest.mark.parametrize("library", ["huggingface", "lightning"])
+@pytest.mark.parametrize("count", [1, 2])
+def test_the_summary_says_when_learners_read_the_same_stream(tmp_path: Path, library: str, count: int) -> None:
+    with syncer_run(tmp_path, steps=60, sync_every=6, quorum=count) as run:
+        all_joined = PROCESSES.Barrier(count)
+        learners = [
+            PROCESSES.Process(target=learn_from_a_stream, daemon=True, args=(library, run.address, name, all_joined))
+            for name in "ab"[:count]
+        ]
+        for learner in learners:
+            learner.start()
+        for learner in learners:
+            learner.join()
+            assert learner.exitcode == 0
+    warnings = json.loads((run.directory / "summary.json").read_text("utf-8"))["warnings"]
+    assert ("stream_not_shared" in warnings) == (count > 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import threading
@@ -160,7 +161,16 @@ class KilledRows(torch.utils.data.IterableDataset[dict[str, Tensor]]):
             yield row
 
 
-def learn(library: str, address: str, name: str, data: KilledRows) -> None:
+def learn(library: str, address: str, name: str, data: Any) -> None:
     """Main function of a learner's process."""
     torch.set_num_threads(1)
     LIBRARIES[library](address, Model(), data=data, name=name)
+
+
+def learn_from_a_stream(library: str, address: str, name: str, all_joined: Any) -> None:
+    from datasets import IterableDataset
+    from datasets.iterable_dataset import ExamplesIterable
+
+    # from_generator() would pickle the barrier.
+    examples = ExamplesIterable(lambda: enumerate(KilledRows(0, all_joined, math.inf)), {})
+    learn(library, address, name, IterableDataset(examples))
