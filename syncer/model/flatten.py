@@ -105,14 +105,14 @@ def _flatten(update: Tensor, gain: float) -> None:
     basis = torch.linalg.qr(sketch).Q
     leading = basis.T @ matrix
     try:
-        squares, vectors = torch.linalg.eigh(leading @ leading.T / mean_square)
+        # In f32, this can return NaN for a matrix with only a few nonzero rows.
+        squares, vectors = torch.linalg.eigh((leading @ leading.T / mean_square).double())
     except torch.linalg.LinAlgError:  # type: ignore[attr-defined]
         return  # LAPACK may not converge if many eigenvalues are equal. RDA's result is still valid.
 
-    remaining = rows - len(squares)
-    remainder_factor = float(_factors((rows - squares.sum()) / remaining, gain)) if remaining else 1.0
+    remainder_factor = _remainder_factor(squares, rows, gain)
     # Scaling the whole matrix and then correcting its leading directions avoids forming the remainder.
-    correction = basis @ ((vectors * (_factors(squares, gain) - remainder_factor)) @ vectors.T)
+    correction = basis @ ((vectors * (_factors(squares, gain) - remainder_factor)) @ vectors.T).float()
     torch.mul(matrix.addmm_(correction, leading, beta=remainder_factor), largest, out=update)
 
 
@@ -121,6 +121,17 @@ def _factors(squares: Tensor, gain: float) -> Tensor:
     # Larger singular values are kept. On an easy task, a few directions carry all of the progress: lowering them to the
     # common level made the loss of examples/quickstart.py five times as high.
     return (gain / (squares.clamp_min(0) + RIDGE).sqrt()).clamp_min(1)
+
+
+def _remainder_factor(squares: Tensor, rows: int, gain: float) -> float:
+    """Return the common factor of all but the leading directions, whose squared singular values `squares` ascend."""
+    if rows == len(squares):
+        return 1.0
+    to_level = _factors((rows - squares.sum()) / (rows - len(squares)), gain)
+    # An update of rank 128, as from GaLore, leaves stiff directions in the remainder. They are about as large as the
+    # last leading one, and must not grow beyond the largest singular value of the result.
+    to_largest = _factors(squares[0], max(gain, math.sqrt(squares[-1])))
+    return min(float(to_level), float(to_largest))
 
 
 @lru_cache(maxsize=32)

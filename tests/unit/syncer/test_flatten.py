@@ -85,6 +85,21 @@ def test_a_wide_matrix_is_flattened_nearly_as_by_a_full_decomposition(shape: tup
     assert distance(flattened(scale * left * values @ right), scale * left * (values * factors) @ right) < 0.02
 
 
+@pytest.mark.parametrize("rank", [64, 65, 100])
+def test_stiff_directions_beyond_the_leading_ones_are_not_amplified(rank: int) -> None:
+    left, _, right = torch.linalg.svd(with_spectrum(512, 512)[0])
+    update = left[:, :rank] @ right[:rank]
+    assert distance(flattened(update), update) < 1e-3
+
+
+def test_an_update_with_few_nonzero_rows_is_kept() -> None:
+    generator = torch.Generator().manual_seed(0)
+    for _ in range(200):
+        update = torch.zeros(256, 256)
+        update[torch.randperm(256, generator=generator)[:13]] = torch.randn(13, 256, generator=generator)
+        assert distance(flattened(update), update) < 1e-3
+
+
 def test_the_result_has_the_same_bits_on_any_number_of_threads() -> None:
     experts = torch.stack([with_spectrum(260, 640, seed)[0] for seed in range(4)])
     alone = flattened(experts, "experts")
