@@ -44,7 +44,8 @@ class LoadedWeights:
             if entry is None:
                 continue
             if type(module).__name__.rstrip("123d").endswith("Norm") or "lora_B" in path:
-                constants.append((entry, _sample(entry)))
+                if _varies(values := _sample(entry)):
+                    constants.append((entry, values))
             elif "bias" in own and "weight" in own and _varies(values := _sample(entry)):
                 # The default initializer writes once, and load_state_dict() again. So does the broadcast of DDP.
                 is_rewritten = not (in_mesh or entry.tensor.is_inference()) and entry.tensor._version > 1  # noqa: SLF001
@@ -53,7 +54,7 @@ class LoadedWeights:
                     biases.append((entry, values))
         # Biases count only in the absence of better evidence, because a custom initializer looks like loading. For
         # example, transformers initializes the new head of a pretrained ResNet twice.
-        self._samples = [(entry, values) for entry, values in constants if _varies(values)] if constants else biases
+        self._samples = constants or biases
         # Rank 0 holds the first elements however the model is sharded.
         heads = [values[:2] for _, values in self._samples]
         self.id = digest(torch.cat(heads))[:16] if heads else ""

@@ -112,15 +112,22 @@ def test_loaded_weights_are_told_from_random_ones(build: Callable[[], nn.Module]
     assert is_loaded(model)
 
 
-@pytest.mark.parametrize("is_pretrained", [False, True])
-def test_a_new_head_with_its_own_initializer_does_not_count_as_loaded(*, is_pretrained: bool) -> None:
+def test_the_new_head_of_a_pretrained_model_does_not_count_as_loaded() -> None:
     norm, head = nn.LayerNorm(8), nn.Linear(8, 4)
     model = nn.Sequential(norm, head)
-    if is_pretrained:
-        nn.init.normal_(norm.bias)
+    nn.init.normal_(norm.bias)
     head.reset_parameters()
     loaded = LoadedWeights(model, inventory(model), in_mesh=False)
     head.reset_parameters()
     assert loaded.first_replaced() is None
     nn.init.normal_(norm.bias)
-    assert loaded.first_replaced() == ("0.bias" if is_pretrained else None)
+    assert loaded.first_replaced() == "0.bias"
+
+
+def test_a_new_norm_does_not_hide_loaded_weights() -> None:
+    backbone = nn.Linear(8, 8)
+    backbone.load_state_dict(nn.Linear(8, 8).state_dict())
+    model = nn.Sequential(backbone, nn.BatchNorm1d(8))
+    loaded = LoadedWeights(model, inventory(model), in_mesh=False)
+    backbone.reset_parameters()
+    assert loaded.first_replaced() == "0.bias"
