@@ -113,7 +113,7 @@ def _describe(run: Forecast, request: PlanRequest) -> str:
             f"traffic   {describe_traffic(run.hourly_bytes_up, run.hourly_bytes_down)}",
             f"broker    needs {bit_rate(broker_mbit)} plus joins; in total {size(received)} in, {size(sent)} out",
             f"syncer    {memory}, up to {size(run.syncer_disk_bytes)} of storage",
-            f"merges    {run.merge_seconds:,g} s for the whole model, with --hub-cores {request.hub_cores}",
+            f"merges    {run.merge_seconds:,.2f} s for the whole model, with --hub-cores {request.hub_cores}",
             "",
             table(["machine", "step", "merged share", "join", "total up", "total down"], rows),
             "",

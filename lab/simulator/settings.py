@@ -77,7 +77,7 @@ class ClusterPlan(Settings):
     With life_steps=100, a learner is preempted every 100 steps and rejoins at once."""
     merge_ns: float = setting((MERGE_NS + FLATTEN_NS) / PlanRequest.hub_cores, at_least=0, at_most=10**6)
     """Syncer merge time in nanoseconds per parameter (at least 1 ms per merge), as measured by `diloco-lab bench
-    merge`. The default is for 4 learners on one core.
+    merge`. The default is for 4 learners, with flattening, on two cores.
     """
     storage_seconds: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
     """Latency of a write to the syncer's log, in virtual seconds."""

@@ -138,7 +138,7 @@ def forecast(
         needed_down_mbit=mbit(run.needed_down),
         hourly_bytes_up=round(3600 * run.needed_up),
         hourly_bytes_down=round(3600 * run.needed_down),
-        merge_seconds=round(setup.merge_seconds, 3),
+        merge_seconds=setup.merge_seconds,
         syncer_memory_bytes=min_memory_bytes + state_bytes,
         syncer_min_memory_bytes=min_memory_bytes,
         syncer_disk_bytes=2 * setup.model_bytes + 4 * state_bytes + older_bytes + log_bytes,
@@ -337,7 +337,7 @@ class _Prediction:
         elif problem := self._problem_of_merges():
             yield problem
         if self._slowdown > NOTABLE_SLOWDOWN:
-            cause, remedy = "transfers or merges", "use faster links, more --hub-cores, or a larger --sync-every"
+            cause, remedy = "transfers or merges", "use faster links, or a larger --sync-every"
             if self._preemption_slowdown() > self._transfer_slowdown():
                 cause, remedy = "preempted machines to rejoin", "add a machine that is not preempted"
             yield f"rounds wait for {cause}, which makes the run at least {self._slowdown:.1f} times as long; {remedy}"
@@ -348,7 +348,7 @@ class _Prediction:
     def _problem_of_merges(self) -> str:
         setup, enough = self._setup, self._setup.sync_every_for_syncer()
         raises_interval = setup.settings.adapts and USUAL_SYNC_EVERY < self.H <= enough
-        if not raises_interval and setup.merging_steps <= self.H:
+        if not raises_interval and enough <= self.H:
             return ""
         cores_would_help = setup.merge_cores < MAX_MERGE_CORES and enough > math.ceil(setup.receiving_steps)
         remedy = "give it more --hub-cores" if cores_would_help else "use larger batches"

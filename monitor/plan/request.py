@@ -67,7 +67,8 @@ class PlanRequest(Settings):
     megabit: float = setting(0.0, at_least=0, at_most=MAX_VALUE)
     """Mbit/s in each direction of a link that --machines does not describe. 0 = no limit."""
     hub_cores: int = setting(2, at_least=1, at_most=MAX_VALUE)
-    """CPU cores that are free for the syncer. Leave out those that a learner on the same machine keeps busy."""
+    """CPU cores that are free for the syncer. Leave out those that a learner on the same machine keeps busy. The plan
+    expects no gain from more than 8."""
     steps: int = setting(10_000, at_least=1, at_most=MAX_STEPS)
     """Length of the run in global steps."""
     sync_every: int = setting(ADAPTIVE, at_least=SHORTEST, at_most=MAX_SYNC_EVERY)

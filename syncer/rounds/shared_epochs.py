@@ -265,7 +265,7 @@ class SharedEpochs:
             holder.ranges = without(holder.ranges, removed)
         self._remaining = size_of(self._unassigned) + sum(size_of(holder.ranges) for holder in self._holders.values())
 
-    # --- leasing -----------------------------------------------------------------------------------------------------
+    # --- assigning ---------------------------------------------------------------------------------------------------
     def _targets(self, active: list[Member], speeds: Mapping[str, float], step_seconds: float) -> dict[str, int]:
         """Return how many rows each learner should hold, and shorten any assignment of over twice the full size."""
         seconds_left = self._remaining / math.fsum(speeds[member.name] for member in active)

@@ -1,4 +1,4 @@
-"""Leases of rows against false reports, and across a restart with another length."""
+"""Assignments of rows against false reports, and across a restart with another length."""
 
 from __future__ import annotations
 

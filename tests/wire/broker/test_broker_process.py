@@ -8,6 +8,7 @@ import socket as network
 import subprocess
 import sys
 import threading
+from functools import partial
 from typing import Any
 
 import pytest
@@ -121,9 +122,7 @@ def test_a_stopped_receiver_costs_a_bounded_queue_and_the_others_keep_pace_and_i
             before, gaps = broker.resident_bytes(), healthy.gaps
             arrived = 0
             for round_id in range(messages):  # at most two are on their way: libzmq notes with a delay what was read
-                wait_for(
-                    lambda round_id=round_id: up.send(update(round_id=round_id, payload=chunk)), "the broker takes it"
-                )  # type: ignore[misc]
+                wait_for(partial(up.send, update(round_id=round_id, payload=chunk)), "the broker takes it")
                 while round_id + 1 - arrived >= 2:
                     healthy.socket.poll(1000)
                     arrived += len(take_all(healthy))
