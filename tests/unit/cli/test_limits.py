@@ -18,7 +18,7 @@ def test_there_are_at_most_16_commands() -> None:
 
 def test_up_has_at_most_45_options_apart_from_those_of_the_recipes() -> None:
     options = {parameter.name for parameter in group.commands["up"].params if isinstance(parameter, click.Option)}
-    assert len(options - RECIPE_OPTIONS) <= 45
+    assert len(options - RECIPE_OPTIONS - {"help_all"}) <= 45  # like --help, it configures nothing
 
 
 @pytest.mark.parametrize(

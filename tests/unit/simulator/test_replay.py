@@ -178,10 +178,10 @@ def test_a_tape_whose_writer_was_killed_is_read_up_to_its_last_whole_line(change
     ("content", "said"),
     [
         ("no json\n", "line 1"),
-        ('{"what": "tape", "version": 8, "of": "syncer"}\n', "term"),
+        ('{"what": "tape", "version": 9, "of": "syncer"}\n', "term"),
         (
             '{"what": "tape", "version": 1, "of": "syncer", "term": 1}\n',
-            "version 1.*version 8",
+            "version 1.*version 9",
         ),
         ('["what"]\n', "line 1"),
     ],

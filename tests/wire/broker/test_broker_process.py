@@ -96,7 +96,7 @@ while True:
         first = message.sequence
         print("hears", flush=True)
     count += 1
-    if message.round == 2**40:
+    if message.round_id == 2**40:
         break
 print(json.dumps({"first": first, "last": message.sequence, "received": count, "gaps": down.gaps}), flush=True)
 """
