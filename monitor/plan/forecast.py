@@ -348,7 +348,8 @@ class _Prediction:
     def _problem_of_merges(self) -> str:
         setup, enough = self._setup, self._setup.sync_every_for_syncer()
         raises_interval = setup.settings.adapts and USUAL_SYNC_EVERY < self.H <= enough
-        if not raises_interval and enough <= self.H:
+        is_overloaded = enough > self.H
+        if not (raises_interval or is_overloaded):
             return ""
         cores_would_help = setup.merge_cores < MAX_MERGE_CORES and enough > math.ceil(setup.receiving_steps)
         remedy = "give it more --hub-cores" if cores_would_help else "use larger batches"

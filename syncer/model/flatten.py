@@ -128,8 +128,8 @@ def _remainder_factor(squares: Tensor, rows: int, gain: float) -> float:
     if rows == len(squares):
         return 1.0
     to_level = _factors((rows - squares.sum()) / (rows - len(squares)), gain)
-    # An update of rank 128, as from GaLore, leaves stiff directions in the remainder. They are about as large as the
-    # last leading one, and must not grow beyond the largest singular value of the result.
+    # An update of rank 128, as from GaLore, leaves stiff directions in the remainder. Their size is estimated by the
+    # last leading one, which the factor may raise only to the largest singular value of the result.
     to_largest = _factors(squares[0], max(gain, math.sqrt(squares[-1])))
     return min(float(to_level), float(to_largest))
 
