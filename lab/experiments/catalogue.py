@@ -18,12 +18,15 @@ MEDIUM = TaskSettings(layers=2, width=64, sequence_length=64, batch_sequences=4,
 """160,256 parameters, 59% of them in the blocks. No run here comes close to saturating it."""
 NESTEROV: Mapping[str, Any] = {"outer_lr": 0.7, "outer_momentum": 0.9, **NOT_FLATTENED}
 """The outer step of DiLoCo (arXiv 2311.08105)."""
-TUNED_NESTEROV: Mapping[str, Any] = {"outer_lr": 1.0, "outer_momentum": 0.5, "codec_up": "bf16", "codec_down": "bf16"}
+BF16: Mapping[str, Any] = {"codec_up": "bf16", "codec_down": "bf16"}
+TUNED_NESTEROV: Mapping[str, Any] = {"outer_lr": 1.0, "outer_momentum": 0.5, **BF16}
 """The best of six pairs of outer rate (0.7 to 1.4) and momentum (0.3 to 0.9), on the tuning seed of `speedup`."""
 STARTUP_STEPS = 3
 """The steps of a virtual run that are in no cycle: two before the first round, and `OVERRUN_STEPS`."""
 H_24: Mapping[str, Any] = {"sync_every": 24}
 FAST_LINK: Mapping[str, Any] = {"sync_every": 3, "adopt": "rebase"}
+FAILING_CHIPS: Mapping[str, Any] = {"chips": 1_200_000}
+"""The cluster of the paper's experiments, in which a chip fails every 26 s (arXiv 2604.21428, equation 4)."""
 
 
 def suite(name: str) -> Suite:
@@ -38,11 +41,10 @@ def _methods(task: TaskSettings, learners: int, steps: int, **fields: Any) -> di
     momentum.
     """
     ours = Cell(name="Decoupled", method="decoupled", learners=learners, steps=steps, task=task, **fields)
-    bf16 = {"codec_up": "bf16", "codec_down": "bf16"}
     cells = (
         replace(ours, name="one learner", method="lone"),
         replace(ours, name="data-parallel", method="data-parallel"),
-        replace(ours, name="DiLoCo", method="synchronous", variant=Ablation(merge="mean"), settings=bf16),
+        replace(ours, name="DiLoCo", method="synchronous", variant=Ablation(merge="mean"), settings=BF16),
         ours,
     )
     return {cell.name: cell for cell in cells}
@@ -158,19 +160,6 @@ def _momentum(name: str) -> Suite:
         seeds=1,
         tunes=False,
         core_hours=0.2,
-    )
-
-
-def _default_model(name: str) -> Suite:
-    """The model and run length of `diloco up`, with the batch of the suite `speedup`."""
-    lone, cells = _speedups(TaskSettings(sequence_length=64, batch_sequences=4, inner_lr=0.006), (4,), 432)
-    return Suite(
-        name=name,
-        asks="Does the speedup of four learners hold for the default model?",
-        cells=(*lone, *cells),
-        lone_curve=tuple(cell.name for cell in lone),
-        columns=("bytes_sent",),
-        core_hours=0.5,
     )
 
 
@@ -313,7 +302,7 @@ def _wall_time(name: str) -> Suite:
         # As for 1 B parameters on 360 Mbit/s: one bf16 copy of the model takes eight steps.
         "slow link": step | {"megabit": 43_200 * 16 / (8 * 5.5) / 1e6, "latency_seconds": 0.05},
         "mixed speeds": step | {"slowest": 3.0},
-        "failures": step | {"chips": 1_200_000},
+        "failures": {**step, **FAILING_CHIPS},
     }
     cells, contrasts = [], []
     for setting, cluster in clusters.items():
@@ -358,10 +347,49 @@ def _scavenging(name: str) -> Suite:
     )
 
 
+def _failures(name: str) -> Suite:
+    """arXiv 2604.21428, Tables 2 and 10: eight learners, with the same global batch and tokens as data-parallel."""
+    methods = _methods(MEDIUM, 8, T)
+    alone, parallel = methods["one learner"].with_rate(0.006), methods["data-parallel"]
+    ours = replace(methods["Decoupled"], rate_from=alone.name)
+    failing = replace(ours, name="Decoupled with failures", cluster=FAILING_CHIPS, equal_tokens=True)
+    bf16 = replace(failing, name="Decoupled with failures, bf16", settings=BF16)
+    return Suite(
+        name=name,
+        asks="What do eight learners lose to data-parallel, to the failures of 1.2 million chips, and to int4?",
+        cells=(alone, parallel, ours, failing, bf16),
+        contrasts=(
+            Contrast(cell=ours.name, against=parallel.name, alone=alone.name),
+            Contrast(cell=failing.name, against=ours.name, equal="merged"),
+            Contrast(cell=failing.name, against=bf16.name, equal="merged"),
+        ),
+        columns=("goodput", "virtual_seconds", "bytes_sent"),
+        core_hours=0.3,
+    )
+
+
+def _grace_window(name: str) -> Suite:
+    """arXiv 2604.21428, Table 5: the slowest of eight learners takes 18% fewer steps than the fastest."""
+    task, cluster = replace(SMALL, inner_lr=0.012), {"slowest": 1.22}
+    base = Cell(name="defaults", method="decoupled", learners=8, steps=T, task=task, cluster=cluster, equal_time=True)
+    changed = (
+        replace(base, name="no grace window", settings={"grace_seconds": 0.0}),
+        replace(base, name="quorum of all", settings={"grace_seconds": 0.0, "quorum": base.learners}),
+    )
+    return Suite(
+        name=name,
+        asks="Does a quorum of one need the grace window, if the learners' speeds differ?",
+        cells=(base, *changed),
+        contrasts=tuple(Contrast(cell=cell.name, against=base.name) for cell in changed),
+        tunes=False,
+        columns=("merge_participation", "useful_share", "goodput"),
+        core_hours=0.08,
+    )
+
+
 SUITES: dict[str, Callable[[str], Suite]] = {
     "quick": _quick,
     "speedup": _speedup,
-    "default-model": _default_model,
     "larger-model": _larger_model,
     "wall-time": _wall_time,
     "defaults": _defaults,
@@ -369,6 +397,8 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "long-run": _long_run,
     "momentum": _momentum,
     "intervals": _intervals,
+    "failures": _failures,
+    "grace-window": _grace_window,
     "scavenging": _scavenging,
     "mixture-of-experts": workloads.mixture_of_experts,
     "image-captioning": workloads.image_captioning,

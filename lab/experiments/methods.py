@@ -340,6 +340,7 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curv
             return trial
         # Under failures, the same number of global steps can take a few more inner steps in a cost-only run.
         settings = replace(settings, steps=round(steps * wanted / trial.metrics["tokens_merged"]))
+        task = type(task)(task.settings, task.path)  # a workload may remember which data it has handed out
         model = task.model(seed)
         curve.restart()
     elif cell.equal_time:

@@ -1,5 +1,5 @@
-"""Suites for workloads other than dense pretraining: a mixture of experts, image captioning, post-training,
-fine-tuning a pretrained model, and a ResNet. The first three extend the built-in transformer.
+"""Workloads and their suites: a single pass over the text, a mixture of experts, image captioning, post-training,
+fine-tuning a pretrained model, and a ResNet. The first four extend the built-in transformer.
 """
 
 from __future__ import annotations
@@ -29,6 +29,27 @@ from torch.nn.functional import cross_entropy, silu
 
 from .methods import Cell, Workload
 from .suite_types import NOT_FLATTENED, Contrast, Suite
+
+
+# --- pretraining ------------------------------------------------------------------------------------------------------
+class SinglePass(TextTask, Workload):
+    """The text task without repetition: all learners draw from one shuffled queue of non-overlapping windows."""
+
+    _queue: Iterator[Batch] | None = None
+
+    def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
+        del name, incarnation
+        if self._queue is None:
+            self._queue = self._shuffled(seed)
+        return self._queue
+
+    def _shuffled(self, seed: int) -> Iterator[Batch]:
+        text, length, size = self.data.train, self.settings.sequence_length, self.settings.batch_sequences
+        starts = generator("train", seed).permutation(np.arange(0, len(text) - length, length))
+        for first in range(0, len(starts) - size + 1, size):
+            yield self._windows_at(text, starts[first : first + size])
+        raise SettingError(f"this run needs over {len(text):,} bytes of training text; give --data more")
+
 
 # --- mixture of experts -----------------------------------------------------------------------------------------------
 EXPERTS, ACTIVE_EXPERTS = 8, 2
