@@ -62,6 +62,7 @@ def train(
         args = transformers.TrainingArguments("out", max_steps=STEPS, max_grad_norm=0, use_cpu=device == "cpu", **batch)
         trainer = transformers.Trainer(model, args, train_dataset=ROWS, optimizers=(model.optimizer, None))
         decoupled_diloco.attach(trainer, address, stop_run=False)
+        trainer.args._n_gpu = min(1, trainer.args.n_gpu)  # with several GPUs, it would use nn.DataParallel
         trainer.train(resume_from_checkpoint=resume)
         saved = torch.load(f"out/checkpoint-{trainer.state.global_step}/training_args.bin", weights_only=False)
         assert args.gradient_accumulation_steps == saved.gradient_accumulation_steps == ACCUMULATION
