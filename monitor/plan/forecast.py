@@ -41,6 +41,8 @@ ASSUMED_TENSORS = 96
 """Number of trainable tensors of a model of which only the size is known. It limits the number of fragments."""
 RECEIVED_PARAMETERS_PER_SECOND = 1e9
 """The highest rate at which the syncer can receive deltas (docs/method/performance.md)."""
+SHARED_CORE = 0.5
+"""The part of a core that the syncer gets if it has to compete with a learner for it."""
 MAX_MERGE_CORES = 8
 """One thread flattens each matrix, and a fragment of a large transformer has about this many."""
 JOIN_ROUND_TRIPS = 2.5
@@ -187,7 +189,7 @@ class _Setup:
         self.update_bytes = CODECS[request.codec_down].most_bytes(length)
         self.receiving_steps = len(self.learners) * parameters / RECEIVED_PARAMETERS_PER_SECOND / self.step_seconds
         """Global steps that the syncer takes to receive one delta of every fragment from every learner."""
-        self.merge_cores = min(request.hub_cores, MAX_MERGE_CORES)
+        self.merge_cores = min(request.hub_cores, MAX_MERGE_CORES) or SHARED_CORE
         is_flattened = len(self.learners) > 1 and not is_lora
         self.merge_seconds = (MERGE_NS + (FLATTEN_NS if is_flattened else 0)) * 1e-9 * parameters / self.merge_cores
         self.merging_steps = self.merge_seconds / self.step_seconds

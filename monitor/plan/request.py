@@ -66,9 +66,9 @@ class PlanRequest(Settings):
     slowdown multiplies the step time. With life_steps=100, a machine is preempted every 100 steps and rejoins."""
     megabit: float = setting(0.0, at_least=0, at_most=MAX_VALUE)
     """Mbit/s in each direction of a link that --machines does not describe. 0 = no limit."""
-    hub_cores: int = setting(2, at_least=1, at_most=MAX_VALUE)
-    """CPU cores that are free for the syncer. Leave out those that a learner on the same machine keeps busy. The plan
-    expects no gain from more than 8."""
+    hub_cores: int = setting(2, at_least=0, at_most=MAX_VALUE)
+    """CPU cores that are free for the syncer. Leave out those that a learner on the same machine keeps busy; if that
+    leaves 0, the plan assumes half of a core. It expects no gain from more than 8."""
     steps: int = setting(10_000, at_least=1, at_most=MAX_STEPS)
     """Length of the run in global steps."""
     sync_every: int = setting(ADAPTIVE, at_least=SHORTEST, at_most=MAX_SYNC_EVERY)

@@ -93,6 +93,7 @@ def test_a_hub_with_few_cores_is_named_as_the_bottleneck_of_a_large_model() -> N
 
     weak, strong, fixed = large(hub_cores=1), large(hub_cores=8), large(hub_cores=1, sync_every=24)
     assert weak.merge_seconds == pytest.approx(8 * strong.merge_seconds)
+    assert large(hub_cores=0).merge_seconds == pytest.approx(2 * weak.merge_seconds)
     assert (strong.sync_every, strong.problems) == (24, [])
     assert weak.sync_every * 2.0 == pytest.approx(2 * weak.merge_seconds, rel=0.02), "merges take half of its time"
     for plan in (weak, fixed):
