@@ -62,3 +62,13 @@ def test_only_the_tuning_runs_are_shortened() -> None:
     assert (tuning["tokens"], reported["tokens"]) == (2 * TINY.tokens_per_step, 4 * TINY.tokens_per_step)
     assert tuning["cell"] == reported["cell"] == cell.identity
     assert reported["lowest_load"] < 1 < reported["highest_load"]
+
+
+def test_a_single_pass_gives_each_window_to_one_learner_and_then_fails(tmp_path: Path) -> None:
+    (tmp_path / "text").write_bytes(bytes(range(220)))  # the first 198 are for training
+    task = workloads.SinglePass(replace(TINY, sequence_length=8, batch_sequences=2), tmp_path / "text")
+    learners = [task.batches(0, "a", 1), task.batches(0, "b", 1), task.batches(0, "a", 2)]
+    targets = torch.cat([next(batches)[1] for batches in 4 * learners]).flatten().tolist()
+    assert targets != sorted(targets) == list(range(1, 193))
+    with raises_with(SettingError, "198 bytes", "--data"):
+        next(learners[0])
