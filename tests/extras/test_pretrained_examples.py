@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import runpy
+import shlex
 import sys
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 import torch
 from accelerate.state import AcceleratorState
 from example_data import write_data
+from run import Process
 from safetensors.torch import load_file
 from syncer_run import syncer_run
 from waiting import wait_for
@@ -41,3 +43,19 @@ def test_an_example_learns_and_ends_with_the_run_s_model(
         assert is_local_counter or torch.equal(tensor, trained[name].cpu()), name
     before, after = map(float, re.findall(r"^(?:initial )?loss (\d+\.\d{4})$", capsys.readouterr().out, re.MULTILINE))
     assert after < before
+
+
+def test_the_first_command_of_the_readme_saves_the_merged_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    Path("examples").symlink_to(EXAMPLES)
+    runpy.run_path("examples/docstrings/prepare.py")
+    readme = (EXAMPLES.parent / "README.md").read_text("utf-8")
+    (command,) = re.findall(r"diloco (up .* examples/docstrings/sft.yaml)", readme)
+    with Process(tmp_path, *shlex.split(command), "--max_steps", "4", "--eval_strategy", "no") as up:
+        assert up.wait(800) == 0, up.output
+    (merged,) = map(load_file, tmp_path.glob("runs/*/model.safetensors"))
+    saved = load_file("docstrings-model/model.safetensors")
+    assert all(torch.equal(tensor, merged[name]) for name, tensor in saved.items())

@@ -6,6 +6,7 @@ import json
 import re
 from functools import cache
 from pathlib import Path
+from statistics import median
 
 import pytest
 from diloco_lab.experiments.analysis import differences, markdown, speedups
@@ -15,7 +16,8 @@ from diloco_lab.experiments.runner import ResultsFile
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PAGES = [(DOCS / "method" / name).read_text(encoding="utf-8") for name in ("results.md", "departures.md")]
-PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - {"same-job", "short-jobs"})
+NOT_SUITES = {"same-job", "short-jobs", "fine-tuning"}
+PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - NOT_SUITES)
 SECTIONS = [section for page in PAGES for section in page.split("\n## ") if "diloco-lab compare --suite " in section]
 DIFFERENCE = r"[+-]\d+\.\d%(?: \([+-][\d.]+ to [+-][\d.]+\))?"
 SPEEDUP = r"\d\.\dx(?: \([\d.]+ to [\d.]+\))?"
@@ -62,6 +64,17 @@ def test_the_readme_has_the_speedup_table() -> None:
     for method in {each.cell.rpartition(", M=")[0] for each in found}:
         row = [f"{each.mean:.1f}x" for each in found if each.cell.startswith(f"{method}, M=")]
         assert len(row) == 1 or " | ".join(row) in readme  # variants with only four learners are on the results page
+
+
+def test_the_fine_tuning_results_are_quoted_as_measured() -> None:
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    rows = [*map(json.loads, (DOCS / "results" / "fine-tuning.jsonl").read_text(encoding="utf-8").splitlines())]
+    for method in ("alone", "decoupled"):
+        own = [row for row in rows if row["method"] == method]
+        seconds, loss = (median(row[name] for row in own) for name in ("seconds", "loss"))
+        assert f"| {seconds / 60:.1f} minutes | {loss:.3f} |" in readme
+        for row in own:
+            assert "| {method}, seed {seed} | {seconds} s | {loss:.3f} | {unrelated_loss:.3f}".format(**row) in PAGES[0]
 
 
 def test_the_planning_guide_quotes_the_results_of_the_wan_suite() -> None:

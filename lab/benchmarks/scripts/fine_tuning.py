@@ -1,0 +1,133 @@
+"""Run the README's `trl sft` command alone and with two learners, and measure its time, memory and final model.
+
+    python lab/benchmarks/scripts/fine_tuning.py --unrelated shakespeare.txt --seed 1 untrained alone decoupled
+
+Each training process has one thread. Results are appended to OUT/fine-tuning.jsonl, and all rows of that file are
+plotted in OUT/fine-tuning.png. This needs Linux, the `huggingface` extra and trl.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+from diloco_lab.benchmarks.peak_usage import proc_bytes
+from diloco_lab.experiments.plots import COLORS, save
+from matplotlib.figure import Figure
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "docstrings"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LAUNCHERS = {"alone": [], "decoupled": ["diloco", "up", "--learners", "2", "--"]}
+UNRELATED_SEQUENCES, UNRELATED_LENGTH = 16, 128
+SUMMARY_FIELDS = ("sync_every", "merges", "merge_seconds_mean", "passes", "useful_share", "bytes_up", "bytes_down")
+
+
+def peak_memory(command: subprocess.Popen[str]) -> dict[str, float]:
+    """Return the peak resident GB of the largest trainer and of the syncer, once the command has exited."""
+    peaks: dict[str, float] = {}
+    root = psutil.Process(command.pid)
+    while command.poll() is None:
+        with suppress(psutil.NoSuchProcess):
+            for process in (root, *root.children(recursive=True)):
+                role = "syncer_gb" if "syncer" in process.cmdline() else "trainer_gb"
+                peak = proc_bytes(Path(f"/proc/{process.pid}/status"), "VmHWM") / 1e9
+                peaks[role] = max(peaks.get(role, 0.0), round(peak, 2))
+        time.sleep(1)
+    return peaks
+
+
+def train(method: str, seed: int, folder: Path) -> dict[str, Any]:
+    """Run the command in `folder`. The curve has the first learner's evaluations, as (seconds, loss)."""
+    arguments = [*LAUNCHERS[method], "trl", "sft", "--config", str(EXAMPLE / "sft.yaml"), "--seed", str(seed)]
+    env = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+    start, curve = time.monotonic(), []
+    with (
+        subprocess.Popen(arguments, cwd=folder, env=env, text=True, stdout=subprocess.PIPE) as command,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        memory = pool.submit(peak_memory, command)
+        for line in command.stdout or ():
+            print(line, end="", flush=True)
+            if (loss := re.search(r"'eval_loss': '?([\d.]+)", line)) and not line.startswith("[learner-2]"):
+                curve.append((round(time.monotonic() - start), float(loss[1])))
+        if command.wait():
+            sys.exit(f"{' '.join(arguments)} exited with code {command.returncode}")
+        row = {"seconds": round(time.monotonic() - start), "curve": curve, **memory.result()}
+    for file in folder.glob("runs/*/summary.json"):
+        summary = json.loads(file.read_text("utf-8"))
+        row |= {name: summary[name] for name in SUMMARY_FIELDS}
+    return row
+
+
+@torch.no_grad()
+def evaluate(weights: Path | str, test: Path, unrelated: Path) -> dict[str, float]:
+    """Return a saved model's loss on the held-out answers and on unrelated text, in nats per token."""
+    model = AutoModelForCausalLM.from_pretrained(weights, dtype=torch.float32)
+    tokenizer = AutoTokenizer.from_pretrained(MODEL)
+    total, count = 0.0, 0
+    for row in map(json.loads, test.read_text("utf-8").splitlines()):
+        prompt, answer = tokenizer.encode(row["prompt"]), tokenizer.encode(row["completion"] + tokenizer.eos_token)
+        labels = torch.tensor([[-100] * len(prompt) + answer])
+        total += float(model(torch.tensor([prompt + answer]), labels=labels).loss) * len(answer)
+        count += len(answer)
+    length = UNRELATED_SEQUENCES * UNRELATED_LENGTH
+    tokens = torch.tensor(tokenizer.encode(unrelated.read_text("utf-8"), truncation=True, max_length=length))
+    tokens = tokens.view(UNRELATED_SEQUENCES, UNRELATED_LENGTH)
+    return {"loss": round(total / count, 4), "unrelated_loss": round(float(model(tokens, labels=tokens).loss), 4)}
+
+
+def plot(rows: list[dict[str, Any]], path: Path) -> None:
+    figure = Figure(figsize=(7.5, 3.4), layout="constrained")
+    axes, lines = figure.subplots(), {}
+    for row in (each for each in rows if "curve" in each):
+        color = COLORS["one learner" if row["method"] == "alone" else "Decoupled"]
+        seconds, losses = zip(*row["curve"], strict=True)
+        label = " ".join([*LAUNCHERS[row["method"]], "trl sft"])
+        (lines[label],) = axes.plot([each / 60 for each in seconds], losses, "o-", color=color, markersize=4)
+    axes.set(xlim=(0, None), xlabel="minutes since the command started", ylabel="held-out loss")
+    axes.set_title("Fine-tuning SmolLM2-135M with one CPU core per trainer (one line per seed)", fontsize=11)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(alpha=0.25)
+    axes.legend(lines.values(), lines.keys(), frameon=False, prop={"family": "monospace"})
+    save(figure, path)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("methods", nargs="+", choices=("untrained", *LAUNCHERS))
+    parser.add_argument("--unrelated", type=Path, required=True, help="a text file, to measure forgetting")
+    parser.add_argument("--seed", type=int, default=42)
+    parser.add_argument("--out", type=Path, default=Path("results"), help="(default %(default)s)")
+    given = parser.parse_args()
+    if not given.unrelated.is_file():
+        parser.error(f"{given.unrelated} is not a file")
+    results = given.out / "fine-tuning.jsonl"
+    for method in given.methods:
+        folder = given.out / f"{method}-{given.seed}-{time.strftime('%Y%m%d-%H%M%S')}"
+        folder.mkdir(parents=True)
+        subprocess.run([sys.executable, EXAMPLE / "prepare.py"], cwd=folder, check=True)
+        row = {"method": method}
+        if method in LAUNCHERS:
+            row |= {"seed": given.seed, **train(method, given.seed, folder)}
+        weights = folder / "docstrings-model" if method in LAUNCHERS else MODEL
+        row |= evaluate(weights, folder / "docstrings-data" / "test.jsonl", given.unrelated)
+        print(json.dumps(row))
+        with results.open("a", encoding="utf-8") as file:
+            print(json.dumps(row), file=file)
+    plot([*map(json.loads, results.read_text("utf-8").splitlines())], results.with_suffix(".png"))
+
+
+if __name__ == "__main__":
+    main()
