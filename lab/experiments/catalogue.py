@@ -365,7 +365,7 @@ def _failures(name: str) -> Suite:
             Contrast(cell=failing.name, against=bf16.name, equal="merged"),
         ),
         columns=("goodput", "virtual_seconds", "bytes_sent"),
-        core_hours=0.3,
+        core_hours=0.6,
     )
 
 
@@ -384,7 +384,7 @@ def _grace_window(name: str) -> Suite:
         contrasts=tuple(Contrast(cell=cell.name, against=base.name) for cell in changed),
         tunes=False,
         columns=("merge_participation", "useful_share", "goodput"),
-        core_hours=0.08,
+        core_hours=0.12,
     )
 
 
@@ -394,7 +394,7 @@ def _pretraining(name: str) -> Suite:
     All tuning runs have the full length, because shorter ones would favor a low outer momentum. To afford that, the
     tuning seed is also the reported one. The preset spends its runs on the outer step instead of the inner rate.
     """
-    task = TaskSettings(layers=4, width=256, sequence_length=128, batch_sequences=4, inner_lr=0.003)
+    task = TaskSettings(layers=4, width=256, sequence_length=128, batch_sequences=4, inner_lr=0.0015)
     methods = _methods(task, 4, 150 * 24 + STARTUP_STEPS, workload=workloads.SinglePass)
     parallel, ours = methods["data-parallel"], methods["Decoupled"]
     tuned = replace(ours, rate_from=ours.name)

@@ -47,7 +47,7 @@ def test_the_rows_are_complete_and_current(name: str) -> None:
 
 @pytest.mark.parametrize("name", sorted(SUITES.keys() - {"quick"}))
 def test_every_suite_is_documented(name: str) -> None:
-    assert re.search(rf"--suite {name}\s|`{name}`", "".join(PAGES))
+    assert re.search(rf"--suite {name}[\s`]|`{name}`", "".join(PAGES))
 
 
 @pytest.mark.parametrize("section", SECTIONS, ids=lambda section: section.partition("\n")[0])
@@ -56,6 +56,13 @@ def test_a_section_quotes_every_result_of_its_suites_and_nothing_else(section: s
     quoted = set(re.findall(f"{DIFFERENCE}|{SPEEDUP}", section))
     assert quoted - set().union(*expected) == set()
     assert [forms for forms in expected if not forms & quoted] == []
+
+
+def test_each_claim_quotes_the_suite_that_it_names() -> None:
+    claims = re.findall(r"^(\|.*)`compare --suite ([\w-]+)` \|$", PAGES[0], re.MULTILINE)
+    assert claims
+    for row, name in claims:
+        assert set(re.findall(DIFFERENCE, row)) <= set().union(*quotable(name)), row
 
 
 def test_the_readme_has_the_speedup_table() -> None:
