@@ -10,7 +10,9 @@ gradient_accumulation_steps: 4
 eval_strategy: steps
 eval_steps: 15
 save_strategy: "no"
+seed: 1
 
-# For CPUs. On a GPU, you can remove these lines.
+# For CPUs
+use_cpu: true
 bf16: false
 gradient_checkpointing: false

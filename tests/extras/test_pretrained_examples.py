@@ -50,6 +50,7 @@ def test_the_first_command_of_the_readme_saves_the_merged_model(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     Path("examples").symlink_to(EXAMPLES)
     runpy.run_path("examples/docstrings/prepare.py")
     readme = (EXAMPLES.parent / "README.md").read_text("utf-8")

@@ -51,7 +51,7 @@ def peak_memory(command: subprocess.Popen[str]) -> dict[str, float]:
 def train(method: str, seed: int, folder: Path) -> dict[str, Any]:
     """Run the command in `folder`. The curve has the first learner's evaluations, as (seconds, loss)."""
     arguments = [*LAUNCHERS[method], "trl", "sft", "--config", str(EXAMPLE / "sft.yaml"), "--seed", str(seed)]
-    env = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+    env = os.environ | {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
     start, curve = time.monotonic(), []
     with (
         subprocess.Popen(arguments, cwd=folder, env=env, text=True, stdout=subprocess.PIPE) as command,
@@ -72,7 +72,7 @@ def train(method: str, seed: int, folder: Path) -> dict[str, Any]:
 
 
 @torch.no_grad()
-def evaluate(weights: Path | str, test: Path, unrelated: Path) -> dict[str, float]:
+def evaluate(weights: Path | str, test: Path, unrelated: list[int]) -> dict[str, float]:
     """Return a saved model's loss on the held-out answers and on unrelated text, in nats per token."""
     model = AutoModelForCausalLM.from_pretrained(weights, dtype=torch.float32)
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
@@ -82,9 +82,7 @@ def evaluate(weights: Path | str, test: Path, unrelated: Path) -> dict[str, floa
         labels = torch.tensor([[-100] * len(prompt) + answer])
         total += float(model(torch.tensor([prompt + answer]), labels=labels).loss) * len(answer)
         count += len(answer)
-    length = UNRELATED_SEQUENCES * UNRELATED_LENGTH
-    tokens = torch.tensor(tokenizer.encode(unrelated.read_text("utf-8"), truncation=True, max_length=length))
-    tokens = tokens.view(UNRELATED_SEQUENCES, UNRELATED_LENGTH)
+    tokens = torch.tensor(unrelated).view(UNRELATED_SEQUENCES, UNRELATED_LENGTH)
     return {"loss": round(total / count, 4), "unrelated_loss": round(float(model(tokens, labels=tokens).loss), 4)}
 
 
@@ -97,7 +95,7 @@ def plot(rows: list[dict[str, Any]], path: Path) -> None:
         label = " ".join([*LAUNCHERS[row["method"]], "trl sft"])
         (lines[label],) = axes.plot([each / 60 for each in seconds], losses, "o-", color=color, markersize=4)
     axes.set(xlim=(0, None), xlabel="minutes since the command started", ylabel="held-out loss")
-    axes.set_title("Fine-tuning SmolLM2-135M with one CPU core per trainer (one line per seed)", fontsize=11)
+    axes.set_title("Fine-tuning SmolLM2-135M with one CPU core per trainer", fontsize=11)
     axes.spines[["top", "right"]].set_visible(False)
     axes.grid(alpha=0.25)
     axes.legend(lines.values(), lines.keys(), frameon=False, prop={"family": "monospace"})
@@ -108,11 +106,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("methods", nargs="+", choices=("untrained", *LAUNCHERS))
     parser.add_argument("--unrelated", type=Path, required=True, help="a text file, to measure forgetting")
-    parser.add_argument("--seed", type=int, default=42)
+    parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--out", type=Path, default=Path("results"), help="(default %(default)s)")
     given = parser.parse_args()
     if not given.unrelated.is_file():
         parser.error(f"{given.unrelated} is not a file")
+    text, length = given.unrelated.read_text("utf-8"), UNRELATED_SEQUENCES * UNRELATED_LENGTH
+    unrelated = AutoTokenizer.from_pretrained(MODEL).encode(text, truncation=True, max_length=length)
+    if len(unrelated) < length:
+        parser.error(f"{given.unrelated} has fewer than {length} tokens")
     results = given.out / "fine-tuning.jsonl"
     for method in given.methods:
         folder = given.out / f"{method}-{given.seed}-{time.strftime('%Y%m%d-%H%M%S')}"
@@ -122,7 +124,7 @@ def main() -> None:
         if method in LAUNCHERS:
             row |= {"seed": given.seed, **train(method, given.seed, folder)}
         weights = folder / "docstrings-model" if method in LAUNCHERS else MODEL
-        row |= evaluate(weights, folder / "docstrings-data" / "test.jsonl", given.unrelated)
+        row |= evaluate(weights, folder / "docstrings-data" / "test.jsonl", unrelated)
         print(json.dumps(row))
         with results.open("a", encoding="utf-8") as file:
             print(json.dumps(row), file=file)
