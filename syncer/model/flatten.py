@@ -5,8 +5,9 @@ directions dominate the merged update, so a longer step would overshoot. Flatten
 other directions, by raising their singular values to a common level. This is the idea of Muon and of IsoLoCo (arXiv
 2607.03011), without their momentum. It is not part of arXiv 2604.21428.
 
-Results do not depend on the number of threads, but they do depend on the processor and its BLAS library in the last
-bits. Recovery is unaffected, because the log stores the resulting steps.
+Results do not depend on the number of merge threads, since the syncer runs each torch operation on one thread. They do
+depend on the processor and its BLAS library in the last bits. Recovery is unaffected, because the log stores the
+resulting steps.
 """
 
 from __future__ import annotations

@@ -101,6 +101,7 @@ def test_an_update_with_few_nonzero_rows_is_kept() -> None:
 
 
 def test_the_result_has_the_same_bits_on_any_number_of_threads() -> None:
+    torch.set_num_threads(1)  # as the syncer does; earlier tests may have left new threads with another number
     experts = torch.stack([with_spectrum(260, 640, seed)[0] for seed in range(4)])
     alone = flattened(experts, "experts")
     assert distance(experts, alone) > 0.3
