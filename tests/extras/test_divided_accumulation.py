@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+import accumulating
 import pytest
 from accumulating import ACCUMULATION, peer, train
 from syncer_run import syncer_run
+from waiting import wait_for
 
 pytestmark = [
     pytest.mark.extras,
@@ -44,3 +48,14 @@ def test_a_trainer_resumes_alone_from_the_checkpoint_of_a_divided_step(library: 
         before = train(library, address, lambda sizes: sum(sizes) % ACCUMULATION > 0)
     after = train(library, address, lambda sizes: sizes[-2:] == [ACCUMULATION] * 2, resume=True)
     assert before[-1] < after[-1] == ACCUMULATION
+
+
+def test_the_ranks_of_a_ddp_learner_divide_their_accumulation_together(library: str, address: str) -> None:
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    with subprocess.Popen([*torchrun, accumulating.__file__, library, address]) as mesh:
+        try:
+            wait_for(Path("started").exists, "the mesh trains alone", 200)
+            with peer(address):
+                assert mesh.wait(200) == 0
+        finally:
+            mesh.terminate()

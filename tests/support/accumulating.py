@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import decoupled_diloco
@@ -17,6 +20,7 @@ from torch.utils.data import DataLoader
 from waiting import pace
 
 ACCUMULATION, STEPS, MICRO_BATCH_SECONDS = 6, 500, 0.02
+RANK, RANKS = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 ROWS: Any = [{"x": torch.tensor([float(row)])} for row in range(ACCUMULATION * STEPS)]
 
 
@@ -30,7 +34,8 @@ class Model(pl.LightningModule):  # type: ignore[misc]
     def forward(self, x: Tensor) -> dict[str, Tensor]:
         pace(MICRO_BATCH_SECONDS)
         self.micro_batches += 1
-        return {"loss": self.weight.sum() + 0 * x.sum()}
+        gradient = (2 * RANK + 1) / RANKS  # only its mean over the ranks is 1
+        return {"loss": gradient * self.weight.sum() + 0 * x.sum()}
 
     def training_step(self, batch: Any) -> Any:
         return self(**batch)
@@ -64,11 +69,12 @@ def train(
         decoupled_diloco.attach(trainer, address, stop_run=False)
         trainer.args._n_gpu = min(1, trainer.args.n_gpu)  # with several GPUs, it would use nn.DataParallel
         trainer.train(resume_from_checkpoint=resume)
+        trainer.accelerator.wait_for_everyone()
         saved = torch.load(f"out/checkpoint-{trainer.state.global_step}/training_args.bin", weights_only=False)
         assert args.gradient_accumulation_steps == saved.gradient_accumulation_steps == ACCUMULATION
     else:
         saver = pl.callbacks.ModelCheckpoint("out", every_n_train_steps=1, save_last=True, save_top_k=0)
-        options = {"accelerator": device, "devices": 1, "logger": False, "callbacks": [saver]}
+        options = {"accelerator": device, "devices": RANKS, "logger": False, "callbacks": [saver]}
         trainer = pl.Trainer(max_steps=STEPS, accumulate_grad_batches=ACCUMULATION, **options)
         decoupled_diloco.attach(trainer, address, stop_run=False)
         trainer.fit(model, DataLoader(ROWS, shuffle=True), ckpt_path="out/last.ckpt" if resume else None)
@@ -99,3 +105,18 @@ def peer(address: str) -> Iterator[None]:
         finally:
             done.set()
         result.result()
+
+
+def main(library: str, address: str) -> None:
+    """Train as one rank of a mesh, until ten steps were divided. The file `started` appears after the first step."""
+
+    def should_stop(sizes: list[int]) -> bool:
+        Path("started").touch()
+        return sum(size < ACCUMULATION for size in sizes) >= 10
+
+    sizes = train(library, address, should_stop)
+    assert sizes[-1] < sizes[0] == ACCUMULATION
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
