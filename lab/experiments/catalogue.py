@@ -398,7 +398,9 @@ def _pretraining(name: str) -> Suite:
     methods = _methods(task, 4, 150 * 24 + STARTUP_STEPS, workload=workloads.SinglePass)
     parallel, ours = methods["data-parallel"], methods["Decoupled"]
     tuned = replace(ours, rate_from=ours.name)
-    failing = replace(tuned, name="Decoupled with failures", cluster=FAILING_CHIPS, equal_tokens=True)
+    # Each learner has as many chips as one of the paper's eight. With this length and seed, the run trains on as many
+    # tokens as the others, so the work that failures destroy counts against it.
+    failing = replace(tuned, name="Decoupled with failures", cluster={"chips": 600_000}, steps=3860)
     published = [
         replace(
             tuned,
