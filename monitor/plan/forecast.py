@@ -116,7 +116,8 @@ def forecast(
     choice = setup.adaptive_choice()
     H = choice.sync_every if setup.settings.adapts else request.sync_every
     if setup.settings.adapts and max(request.steps, USUAL_SYNC_EVERY) < H:
-        cause = "the syncer needs" if setup.sync_every_for_syncer() >= H else "these links need"
+        is_syncer_limited = setup.sync_every_for_syncer() >= H
+        cause = f"with --hub-cores {request.hub_cores}, the syncer needs" if is_syncer_limited else "these links need"
         raise SettingError(
             f"{cause} --sync-every {H} or more, which is longer than the run's {request.steps} --steps; plan a longer "
             "run, train fewer parameters, as with --lora, or use larger batches"
@@ -228,6 +229,12 @@ class _Setup:
         P = self._adaptive_fragments
         return math.ceil(max(self.receiving_steps, syncer_steps(P, self.merge_seconds / P, 0, self.step_seconds)))
 
+    def remedy_for_syncer(self) -> str:
+        """Return what would let the syncer sustain a shorter interval."""
+        is_merge_limited = self.sync_every_for_syncer() > math.ceil(self.receiving_steps)
+        cores_would_help = is_merge_limited and self.merge_cores < MAX_MERGE_CORES
+        return "use more --hub-cores" if cores_would_help else "use larger batches"
+
 
 class _Prediction:
     """Predicts the duration, merged shares, traffic and problems of a run of `setup` with the sync interval H."""
@@ -331,7 +338,7 @@ class _Prediction:
         if setup.settings.steps < MIN_CYCLES * H:
             yield (
                 f"--steps {setup.settings.steps} allows fewer than {MIN_CYCLES} cycles at --sync-every {H}, "
-                "so the machines rarely share their progress; plan a longer run, or use faster links"
+                f"so the machines rarely share their progress; plan a longer run{self._how_to_merge_more_often()}"
             )
         if setup.receiving_steps > H:
             enough = setup.sync_every_for_syncer()
@@ -347,14 +354,23 @@ class _Prediction:
             if problem := self._problem_of(learner):
                 yield f"{learner.name} {problem}"
 
+    def _how_to_merge_more_often(self) -> str:
+        """Return a clause that names the remedy for whatever limits H, or "" if H is as short as it gets."""
+        setup = self._setup
+        if not setup.settings.adapts:
+            return ", or lower --sync-every"
+        if setup.settings.min_sync_every >= self.H:
+            return ""
+        is_syncer_limited = setup.sync_every_for_syncer() >= self.H
+        return f", or {setup.remedy_for_syncer() if is_syncer_limited else 'use faster links'}"
+
     def _problem_of_merges(self) -> str:
         setup, enough = self._setup, self._setup.sync_every_for_syncer()
         raises_interval = setup.settings.adapts and USUAL_SYNC_EVERY < self.H <= enough
         is_overloaded = enough > self.H
         if not (raises_interval or is_overloaded):
             return ""
-        cores_would_help = setup.merge_cores < MAX_MERGE_CORES and enough > math.ceil(setup.receiving_steps)
-        remedy = "give it more --hub-cores" if cores_would_help else "use larger batches"
+        remedy = setup.remedy_for_syncer()
         return f"the syncer is the bottleneck, and needs --sync-every {enough}; to merge more often, {remedy}"
 
     def _problem_of(self, learner: _Learner) -> str:

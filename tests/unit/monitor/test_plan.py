@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.monitor.plan.forecast import Forecast, forecast
 from decoupled_diloco.monitor.plan.request import PlanRequest
 from diloco_lab.cli import commands as lab
@@ -99,6 +100,25 @@ def test_a_hub_with_few_cores_is_named_as_the_bottleneck_of_a_large_model() -> N
     for plan in (weak, fixed):
         assert_mentions(plan.problems[0], "syncer", "--hub-cores", f"--sync-every {weak.sync_every}")
     assert fixed.seconds == pytest.approx(fixed.steps / 24 * fixed.merge_seconds, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ({"hub_cores": 1}, "use more --hub-cores"),
+        ({"hub_cores": 8, "megabit": 200.0}, "use faster links"),
+        ({"hub_cores": 8, "sync_every": 24}, "lower --sync-every"),
+        ({"hub_cores": 8, "steps": 30}, "plan a longer run"),
+    ],
+)
+def test_the_advice_for_too_few_cycles_names_what_limits_them(options: dict[str, Any], remedy: str) -> None:
+    plan = forecast(PlanRequest(step_seconds=1.0, **({"steps": 100} | options)), 7 * 10**8)
+    assert plan.problems[0].endswith(remedy)
+
+
+def test_a_run_that_is_too_short_for_the_syncer_is_refused_with_the_assumed_cores() -> None:
+    with pytest.raises(SettingError, match="with --hub-cores 2, the syncer needs"):
+        forecast(PlanRequest(step_seconds=2.0, steps=50), 7 * 10**9)
 
 
 def test_lora_and_a_lone_learner_are_planned_without_flattening() -> None:
