@@ -130,7 +130,8 @@ def _remainder_factor(squares: Tensor, rows: int, gain: float) -> float:
         return 1.0
     to_level = _factors((rows - squares.sum()) / (rows - len(squares)), gain)
     # An update of rank 128, as from GaLore, leaves stiff directions in the remainder. Their size is estimated by the
-    # last leading one, which the factor may raise only to the largest singular value of the result.
+    # last leading one, which the factor may raise only to the largest singular value of the result. The estimate is
+    # too low if their singular values fall slowly, so this limits their growth without preventing it.
     to_largest = _factors(squares[0], max(gain, math.sqrt(squares[-1])))
     return min(float(to_level), float(to_largest))
 
