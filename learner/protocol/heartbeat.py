@@ -95,8 +95,10 @@ class HeartbeatReporter:
             self._remaining, self._due = status.remaining, now  # the end of the run may be waiting for this
         if now >= self._due:
             self._due = now + HEARTBEAT_SECONDS
+            # The run ends at the step in this heartbeat, so the request must be older than the heartbeat.
+            wants_stop = self._mailbox.wants_stop
             yield self._heartbeat(model, traffic, now)
-            if self._mailbox.wants_stop:
+            if wants_stop:
                 yield Stop(run=self._me.run, name=self._me.name)
 
     def metrics(self, now: float, *, is_finished: bool, is_last: bool) -> Iterator[Metrics]:
@@ -131,7 +133,9 @@ class HeartbeatReporter:
 
     def _heartbeat(self, model: PublicModel, traffic: ByteCounts, now: float) -> LearnerHeartbeat:
         before_join = TrainingStatus(Counts(), StepTimes(now, now), None, (0,) * model.plan.P)
-        status = self._mailbox.status or before_join
+        is_leaving = self._mailbox.unmerged is not None  # read first, so that it comes with the final status
+        posted, global_step = self._mailbox.status_and_step(now)
+        status = posted or before_join
         counts, times = status.counts, status.times
         fragments = model.fragments()
         held = fragments if len(fragments) == model.plan.P else []
@@ -156,8 +160,8 @@ class HeartbeatReporter:
             echo=_seconds(now + self._contact.clock_offset),
             downlink=(_count(round(rate)), _count(round(needed))),
             download_seconds=_seconds(self.download_seconds),
-            leaving=self._mailbox.unmerged is not None,
-            t=_count(self._mailbox.counted_step(now)),
+            leaving=is_leaving,
+            t=_count(global_step),
             remaining=status.remaining,
             batches=status.batches,
             trained=status.trained,

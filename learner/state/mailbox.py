@@ -170,6 +170,7 @@ class Mailbox:
         self._reset = self._nonfinite = self._wants_reset = False
         self._joined: Joined | None = None
         self._clock = RunClock()
+        self._steps_since_status = 0
         self._captures: list[Capture] = []
         self._assignment: Assignment | None = None
         self.rows = RowQueue()
@@ -254,10 +255,15 @@ class Mailbox:
         with self._changed:
             self._clock.note_merge(t, now)
 
-    def counted_step(self, now: float) -> int:
-        """Return the global step from which the run would continue with this learner as its pacer."""
+    def status_and_step(self, now: float) -> tuple[TrainingStatus | None, int]:
+        """Return the status, and the global step that it has reached if this learner is or becomes the pacer.
+
+        The syncer converts local steps to global ones with this pair, so both must describe the same step. The clock
+        counts a step before the learner loads its merged fragments, whereas the status is posted afterward.
+        """
         with self._changed:
-            return self._clock.counted_step(now)
+            lead = 0 if self._clock.is_over else self._steps_since_status
+            return self.status, self._clock.counted_step(now) - lead
 
     def deliver(self, arrivals: Sequence[Arrival], *, reset: bool = False) -> None:
         """Queue received fragments for the model. With `reset`, they are the whole model and replace local progress."""
@@ -337,6 +343,7 @@ class Mailbox:
             self.rows.count_step()
             if self.status is not None and self.heartbeat is not None:
                 self._clock.count_step(self.status.times.step_seconds)
+                self._steps_since_status += 1
 
     def idle(self, seconds: float) -> None:
         """Sleep between polls while the learner waits for the final model."""
@@ -352,7 +359,8 @@ class Mailbox:
             return progress if self._clock.is_over else self.rows.refine(progress)
 
     def post_status(self, status: TrainingStatus) -> None:
-        self.status = status
+        with self._changed:
+            self.status, self._steps_since_status = status, 0
 
     def sends(self, fragment: int) -> bool:  # noqa: ARG002
         """Return whether this process uploads `fragment`: always. The mesh overrides this for ranks with replicas."""

@@ -1,4 +1,4 @@
-"""A learner's heartbeat stays valid whatever values a script, a clock or a machine reports."""
+"""A learner's heartbeat stays valid whatever values a script, a clock or a machine reports, and whenever."""
 
 from __future__ import annotations
 
@@ -14,7 +14,15 @@ import torch
 from decoupled_diloco.common.config import LearnerConfig
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.frames import decode, encode
-from decoupled_diloco.common.net.messages import MAX_COUNT, MAX_LOSS, Goodbye, Hello, LearnerHeartbeat
+from decoupled_diloco.common.net.messages import (
+    MAX_COUNT,
+    MAX_LOSS,
+    Goodbye,
+    Hello,
+    LearnerHeartbeat,
+    Stop,
+    SyncerHeartbeat,
+)
 from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.learner.checks.training_checks import LossWatch
 from decoupled_diloco.learner.model.layout import inventory
@@ -58,21 +66,58 @@ def metrics(counts: Counts = Counts(3, 30), loss: float | None = None, **times: 
     return TrainingStatus(counts, StepTimes(0.0, 0.0)._replace(**times), loss, (4,))
 
 
+def reporter_of(mailbox: Mailbox) -> tuple[HeartbeatReporter, PublicModel]:
+    reports = HeartbeatReporter(ME, mailbox, SyncerContact(LearnerConfig(name=ME.name), ME, mailbox))
+    reports.begin(is_member=True)
+    held = [PublicFragment(4, torch.zeros(128), "ab" * 32, ())]
+    return reports, cast("PublicModel", SimpleNamespace(term=1, plan=SimpleNamespace(P=1), fragments=lambda: held))
+
+
 def heartbeat_of(
     counters: TrainingStatus | None,
     traffic: ByteCounts = ByteCounts(),  # noqa: B008 it is frozen
     now: float = 10.0,
 ) -> LearnerHeartbeat:
     """Return a heartbeat as the syncer decodes it."""
-    mailbox, held = Mailbox(), [PublicFragment(4, torch.zeros(128), "ab" * 32, ())]
+    mailbox = Mailbox()
     mailbox.status = counters
-    reports = HeartbeatReporter(ME, mailbox, SyncerContact(LearnerConfig(name=ME.name), ME, mailbox))
-    reports.begin(is_member=True)
-    model = SimpleNamespace(term=1, plan=SimpleNamespace(P=1), fragments=lambda: held)
-    [sent] = reports.last(cast("PublicModel", model), traffic, now)
+    reports, model = reporter_of(mailbox)
+    [sent] = reports.last(model, traffic, now)
     message = decode(encode(sent))
     assert isinstance(message, LearnerHeartbeat)
     return message
+
+
+@pytest.fixture
+def pacer() -> Mailbox:
+    """The mailbox of a pacer whose third step was global step 13."""
+    mailbox = Mailbox()
+    running = SyncerHeartbeat(
+        run="r", term=1, state="running", t=13, steps=99, step_seconds=1.0, syncer=1, pacer=("me", 7)
+    )
+    mailbox.post_heartbeat(running, 0.0, is_pacer=True)
+    mailbox.post_status(metrics(Counts(3, 30)))
+    return mailbox
+
+
+def test_the_local_and_global_step_agree_while_fragments_are_being_loaded(pacer: Mailbox) -> None:
+    reports, model = reporter_of(pacer)
+    pacer.boundary(10)
+    during = reports.current(model, ByteCounts(), 1.0)
+    pacer.post_status(metrics(Counts(4, 40)))
+    after = reports.current(model, ByteCounts(), 2.0)
+    assert [(each.local_steps, each.t) for each in (during, after) if each] == [(3, 13), (4, 14)]
+
+
+def test_a_stop_follows_a_heartbeat_with_the_last_step(pacer: Mailbox) -> None:
+    reports, model = reporter_of(pacer)
+    interrupted = reports.due(model, ByteCounts(), 1.0)
+    sent = [next(interrupted)]
+    pacer.boundary(10)
+    pacer.post_status(metrics(Counts(4, 40)))
+    pacer.request_stop()
+    sent += [*interrupted, *reports.due(model, ByteCounts(), 10.0)]
+    assert ["stop" if isinstance(each, Stop) else each.t for each in sent] == [13, 14, "stop"]
 
 
 @settings(max_examples=100, deadline=None)
