@@ -195,16 +195,16 @@ class _Setup:
         self.merge_seconds = (MERGE_NS + (FLATTEN_NS if is_flattened else 0)) * 1e-9 * parameters / self.merge_cores
         self.merging_steps = self.merge_seconds / self.step_seconds
         # The plan also reports the adaptive choice for a run with a fixed H.
-        self._adaptive = self.settings if self.settings.adapts else replace(self.settings, sync_every=ADAPTIVE)
-        self._adaptive_fragments = min(self._adaptive.default_fragments, tensors)
+        self.adaptive = self.settings if self.settings.adapts else replace(self.settings, sync_every=ADAPTIVE)
+        self._adaptive_fragments = min(self.adaptive.default_fragments, tensors)
 
     def adaptive_choice(self) -> Choice:
         """Return the sync interval that the syncer would choose for the described machines, with its reason."""
         return choose_sync_every(
             [self.cost_of(learner, self._adaptive_fragments) for learner in self.learners],
-            self._adaptive,
+            self.adaptive,
             fragments=self._adaptive_fragments,
-            current=self._adaptive.initial_sync_every,
+            current=self.adaptive.initial_sync_every,
             syncer_steps=self.sync_every_for_syncer(),
         )
 
@@ -335,7 +335,7 @@ class _Prediction:
 
     def problems(self) -> Iterator[str]:
         setup, H = self._setup, self.H
-        if setup.settings.steps < MIN_CYCLES * H:
+        if len(setup.learners) > 1 and setup.settings.steps < MIN_CYCLES * H:
             yield (
                 f"--steps {setup.settings.steps} allows fewer than {MIN_CYCLES} cycles at --sync-every {H}, "
                 f"so the machines rarely share their progress; plan a longer run{self._how_to_merge_more_often()}"
@@ -346,7 +346,7 @@ class _Prediction:
         elif problem := self._problem_of_merges():
             yield problem
         if self._slowdown > NOTABLE_SLOWDOWN:
-            cause, remedy = "transfers or merges", "use faster links, or a larger --sync-every"
+            cause, remedy = "transfers or merges", f"raise --sync-every{self._how_to_sustain(H)}"
             if self._preemption_slowdown() > self._transfer_slowdown():
                 cause, remedy = "preempted machines to rejoin", "add a machine that is not preempted"
             yield f"rounds wait for {cause}, which makes the run at least {self._slowdown:.1f} times as long; {remedy}"
@@ -357,17 +357,23 @@ class _Prediction:
     def _how_to_merge_more_often(self) -> str:
         """Return a clause that names the remedy for whatever limits H, or "" if H is as short as it gets."""
         setup = self._setup
-        if not setup.settings.adapts:
+        if setup.adaptive_choice().sync_every < self.H:
             return ", or lower --sync-every"
-        if setup.settings.min_sync_every >= self.H:
-            return ""
-        is_syncer_limited = setup.sync_every_for_syncer() >= self.H
-        return f", or {setup.remedy_for_syncer() if is_syncer_limited else 'use faster links'}"
+        is_shortest = setup.adaptive.min_sync_every >= self.H
+        return "" if is_shortest else self._how_to_sustain(self.H - 1)
+
+    def _how_to_sustain(self, H: int) -> str:
+        """Return a clause that names the remedy if the syncer or a link cannot sustain the interval H, or else ""."""
+        setup = self._setup
+        if setup.sync_every_for_syncer() > H:
+            return f", or {setup.remedy_for_syncer()}"
+        limited = [m for m in setup.learners if math.isfinite(min(m.up, m.down)) or m.rtt_seconds > NEAR_RTT_MS / 1000]
+        return ", or use faster links" if any(setup.sync_every_for(m) > H for m in limited) else ""
 
     def _problem_of_merges(self) -> str:
         setup, enough = self._setup, self._setup.sync_every_for_syncer()
         raises_interval = setup.settings.adapts and USUAL_SYNC_EVERY < self.H <= enough
-        is_overloaded = enough > self.H
+        is_overloaded = not setup.settings.adapts and enough > self.H
         if not (raises_interval or is_overloaded):
             return ""
         remedy = setup.remedy_for_syncer()

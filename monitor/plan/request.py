@@ -14,7 +14,7 @@ NEAR_RTT_MS = 2.0
 """Round-trip time of a machine on the broker's network."""
 MERGE_NS, FLATTEN_NS = 4.0, 11.0
 """CPU nanoseconds per parameter to merge four int4 deltas, with the outer step and the encoding, and to flatten the
-result (docs/method/performance.md)."""
+result. These are rough figures, which vary with the matrices and the processor (docs/method/performance.md)."""
 
 
 @dataclass(frozen=True, kw_only=True)

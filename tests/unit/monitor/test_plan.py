@@ -109,11 +109,23 @@ def test_a_hub_with_few_cores_is_named_as_the_bottleneck_of_a_large_model() -> N
         ({"hub_cores": 8, "megabit": 200.0}, "use faster links"),
         ({"hub_cores": 8, "sync_every": 24}, "lower --sync-every"),
         ({"hub_cores": 8, "steps": 30}, "plan a longer run"),
+        ({"hub_cores": 1, "sync_every": 12}, "use more --hub-cores"),
+        ({"hub_cores": 8, "megabit": 200.0, "sync_every": 24}, "use faster links"),
+        ({"hub_cores": 8, "steps": 5, "sync_every": 1}, "plan a longer run"),
     ],
 )
 def test_the_advice_for_too_few_cycles_names_what_limits_them(options: dict[str, Any], remedy: str) -> None:
     plan = forecast(PlanRequest(step_seconds=1.0, **({"steps": 100} | options)), 7 * 10**8)
     assert plan.problems[0].endswith(remedy)
+
+
+@pytest.mark.parametrize(
+    ("options", "parameters"), [({"steps": 60, "machines": "2:slowdown=3"}, 10**6), ({"sync_every": 12}, 7 * 10**9)]
+)
+def test_unlimited_links_are_not_blamed(options: dict[str, Any], parameters: int) -> None:
+    problems = forecast(PlanRequest(step_seconds=1.0, **options), parameters).problems
+    assert problems
+    assert not [problem for problem in problems if "link" in problem]
 
 
 def test_a_run_that_is_too_short_for_the_syncer_is_refused_with_the_assumed_cores() -> None:
