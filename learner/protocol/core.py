@@ -517,7 +517,9 @@ class LearnerCore:
         The Goodbye comes last, and only after close(), because the syncer of a finished run exits once all learners
         have left. Until then, the script can log an evaluation of the final model.
         """
-        goodbye = None if self._awaits_receipt(now) else self._departure.due_goodbye(now)
+        # `leaving` is read first, because a close() after the check for a receipt would skip the wait for it.
+        may_leave = bool(self.mailbox.leaving) and not self._awaits_receipt(now)
+        goodbye = self._departure.due_goodbye(now) if may_leave else None
         is_leaving, is_finished = goodbye is not None, self.phase is LearnerPhase.FINISHED
         if is_leaving or self.phase is not LearnerPhase.JOINING:
             yield from self._heartbeats.metrics(now, is_finished=is_finished, is_last=is_leaving)

@@ -95,7 +95,7 @@ class HeartbeatReporter:
             self._remaining, self._due = status.remaining, now  # the end of the run may be waiting for this
         if now >= self._due:
             self._due = now + HEARTBEAT_SECONDS
-            # The run ends at the step in this heartbeat, so the request must be older than the heartbeat.
+            # Read first, so that the heartbeat that precedes a Stop includes the learner's last step.
             wants_stop = self._mailbox.wants_stop
             yield self._heartbeat(model, traffic, now)
             if wants_stop:

@@ -262,6 +262,7 @@ class Mailbox:
         counts a step before the learner loads its merged fragments, whereas the status is posted afterward.
         """
         with self._changed:
+            # The run's last step needs no correction, because the syncer never counts beyond it.
             lead = 0 if self._clock.is_over else self._steps_since_status
             return self.status, self._clock.counted_step(now) - lead
 
