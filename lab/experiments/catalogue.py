@@ -13,7 +13,6 @@ from . import workloads
 from .ablations import Ablation, Moments
 from .methods import Cell
 from .suite_types import NOT_FLATTENED, SMALL, Contrast, Suite, T
-from .tuning import TUNING_SEED
 
 MEDIUM = TaskSettings(layers=2, width=64, sequence_length=64, batch_sequences=4, inner_lr=0.012)
 """160,256 parameters, 59% of them in the blocks. No run here comes close to saturating it."""
@@ -391,33 +390,26 @@ def _grace_window(name: str) -> Suite:
 def _pretraining(name: str) -> Suite:
     """3.4 million parameters, 150 cycles and 7.4 million tokens, none of which is repeated.
 
-    All tuning runs have the full length, because shorter ones would favor a low outer momentum. To afford that, the
-    tuning seed is also the reported one. The preset spends its runs on the outer step instead of the inner rate.
+    The rates and the preset's outer step are the best of full-length runs on the tuning seed, which
+    docs/method/results.md lists. That search took another nine core-hours, so the suite does not repeat it.
     """
-    task = TaskSettings(layers=4, width=256, sequence_length=128, batch_sequences=4, inner_lr=0.0015)
+    task = TaskSettings(layers=4, width=256, sequence_length=128, batch_sequences=4, inner_lr=0.00075)
     methods = _methods(task, 4, 150 * 24 + STARTUP_STEPS, workload=workloads.SinglePass)
-    parallel, ours = methods["data-parallel"], methods["Decoupled"]
-    tuned = replace(ours, rate_from=ours.name)
-    # Each learner has as many chips as one of the paper's eight. With this length and seed, the run trains on as many
+    parallel, ours = methods["data-parallel"].with_rate(0.0015), methods["Decoupled"]
+    outer_step = {"outer_lr": 0.7, "outer_momentum": 0.7}
+    published = replace(ours, name="preset paper", settings={**preset("paper", ours.learners), **outer_step})
+    # Each learner has as many chips as one of the paper's eight. With this length and seed 1, the run trains on as many
     # tokens as the others, so the work that failures destroy counts against it.
-    failing = replace(tuned, name="Decoupled with failures", cluster={"chips": 600_000}, steps=3860)
-    published = [
-        replace(
-            tuned,
-            name=f"preset paper, outer lr {rate}, momentum {momentum}",
-            settings={**preset("paper", ours.learners), "outer_lr": rate, "outer_momentum": momentum},
-        )
-        for rate, momentum in ((0.7, 0.9), (0.4, 0.9), (0.7, 0.7), (1.0, 0.5))
-    ]
+    failing = replace(ours, name="Decoupled with failures", cluster={"chips": 600_000}, steps=3910)
     return Suite(
         name=name,
         asks="Which method pretrains the best model with four learners, from the same global batch and tokens?",
-        cells=(parallel, ours, failing, *published),
-        contrasts=tuple(Contrast(cell=cell.name, against=parallel.name) for cell in (ours, failing, *published)),
+        cells=(parallel, ours, failing, published),
+        contrasts=tuple(Contrast(cell=cell.name, against=parallel.name) for cell in (ours, failing, published)),
         seeds=1,
-        first_seed=TUNING_SEED,
-        columns=("val_a", "bytes_sent"),
-        core_hours=10,
+        tunes=False,
+        columns=("bytes_sent",),
+        core_hours=3.2,
     )
 
 
