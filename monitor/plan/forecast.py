@@ -365,10 +365,11 @@ class _Prediction:
     def _how_to_sustain(self, H: int) -> str:
         """Return a clause that names the remedy if the syncer or a link cannot sustain the interval H, or else ""."""
         setup = self._setup
-        if setup.sync_every_for_syncer() > H:
-            return f", or {setup.remedy_for_syncer()}"
         limited = [m for m in setup.learners if math.isfinite(min(m.up, m.down)) or m.rtt_seconds > NEAR_RTT_MS / 1000]
-        return ", or use faster links" if any(setup.sync_every_for(m) > H for m in limited) else ""
+        links_need, syncer_needs = max(map(setup.sync_every_for, limited), default=0), setup.sync_every_for_syncer()
+        if max(links_need, syncer_needs) <= H:
+            return ""
+        return ", or use faster links" if links_need > syncer_needs else f", or {setup.remedy_for_syncer()}"
 
     def _problem_of_merges(self) -> str:
         setup, enough = self._setup, self._setup.sync_every_for_syncer()

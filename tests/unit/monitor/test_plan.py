@@ -128,6 +128,14 @@ def test_unlimited_links_are_not_blamed(options: dict[str, Any], parameters: int
     assert not [problem for problem in problems if "link" in problem]
 
 
+@pytest.mark.parametrize(("up_mbit", "remedy"), [(100, "use faster links"), (1000, "use more --hub-cores")])
+def test_the_advice_for_a_slow_run_names_the_tighter_limit(up_mbit: int, remedy: str) -> None:
+    machines = f"1:up_mbit={up_mbit} 2:up_mbit={up_mbit}"
+    plan = forecast(PlanRequest(step_seconds=2.0, sync_every=24, hub_cores=1, machines=machines), 7 * 10**9)
+    (problem,) = (each for each in plan.problems if each.startswith("rounds wait"))
+    assert problem.endswith(remedy)
+
+
 def test_a_run_that_is_too_short_for_the_syncer_is_refused_with_the_assumed_cores() -> None:
     with pytest.raises(SettingError, match="with --hub-cores 2, the syncer needs"):
         forecast(PlanRequest(step_seconds=2.0, steps=50), 7 * 10**9)
