@@ -261,6 +261,7 @@ class _Prediction:
         # One learner uploads the initial model, and training starts as soon as any learner has downloaded it.
         first_join = min(self._join_seconds(m, 0.0) for m in self._costs)
         self.startup_seconds = setup.model_bytes / self._seeder.up + first_join
+        self._upload_steps = setup.delta_bytes / (UTILIZATION * sum(m.up for m in self._costs)) / setup.step_seconds
         self._slowdown = self._transfer_slowdown() * self._preemption_slowdown()
         self.training_seconds = setup.settings.steps * setup.step_seconds * self._slowdown
         self.ending_seconds = self._ending_seconds()
@@ -280,8 +281,7 @@ class _Prediction:
         upload the model in 100 steps, a cycle takes at least 50 steps, plus headroom.
         """
         setup = self._setup
-        upload_steps = setup.delta_bytes / (UTILIZATION * sum(m.up for m in self._costs)) / setup.step_seconds
-        return max(self.H, MIN_CYCLE_STEPS, upload_steps, setup.receiving_steps, setup.merging_steps) / self.H
+        return max(self.H, MIN_CYCLE_STEPS, self._upload_steps, setup.receiving_steps, setup.merging_steps) / self.H
 
     def _preemption_slowdown(self) -> float:
         """Return the factor by which preemptions lengthen the run, judged by the learner that loses the least time."""
@@ -346,7 +346,9 @@ class _Prediction:
         elif problem := self._problem_of_merges():
             yield problem
         if self._slowdown > NOTABLE_SLOWDOWN:
-            cause, remedy = "transfers or merges", f"raise --sync-every{self._how_to_sustain(H)}"
+            is_upload_limited = self._upload_steps > max(H, setup.receiving_steps, setup.merging_steps)
+            alternative = ", or use faster links" if is_upload_limited else self._how_to_sustain(H)
+            cause, remedy = "transfers or merges", f"raise --sync-every{alternative}"
             if self._preemption_slowdown() > self._transfer_slowdown():
                 cause, remedy = "preempted machines to rejoin", "add a machine that is not preempted"
             yield f"rounds wait for {cause}, which makes the run at least {self._slowdown:.1f} times as long; {remedy}"
@@ -365,11 +367,10 @@ class _Prediction:
     def _how_to_sustain(self, H: int) -> str:
         """Return a clause that names the remedy if the syncer or a link cannot sustain the interval H, or else ""."""
         setup = self._setup
+        if setup.sync_every_for_syncer() > H:
+            return f", or {setup.remedy_for_syncer()}"
         limited = [m for m in setup.learners if math.isfinite(min(m.up, m.down)) or m.rtt_seconds > NEAR_RTT_MS / 1000]
-        links_need, syncer_needs = max(map(setup.sync_every_for, limited), default=0), setup.sync_every_for_syncer()
-        if max(links_need, syncer_needs) <= H:
-            return ""
-        return ", or use faster links" if links_need > syncer_needs else f", or {setup.remedy_for_syncer()}"
+        return ", or use faster links" if any(setup.sync_every_for(m) > H for m in limited) else ""
 
     def _problem_of_merges(self) -> str:
         setup, enough = self._setup, self._setup.sync_every_for_syncer()

@@ -130,7 +130,7 @@ def test_unlimited_links_are_not_blamed(options: dict[str, Any], parameters: int
 
 @pytest.mark.parametrize(("up_mbit", "remedy"), [(100, "use faster links"), (1000, "use more --hub-cores")])
 def test_the_advice_for_a_slow_run_names_the_tighter_limit(up_mbit: int, remedy: str) -> None:
-    machines = f"1:up_mbit={up_mbit} 2:up_mbit={up_mbit}"
+    machines = f"1:up_mbit=100 2:up_mbit={up_mbit}"
     plan = forecast(PlanRequest(step_seconds=2.0, sync_every=24, hub_cores=1, machines=machines), 7 * 10**9)
     (problem,) = (each for each in plan.problems if each.startswith("rounds wait"))
     assert problem.endswith(remedy)
