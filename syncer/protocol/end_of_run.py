@@ -85,7 +85,8 @@ class EndOfRun:
         return (
             f"the run has finished; the syncer waits up to {self._config.drain_most_seconds - seconds:.0f} s for "
             f"{first_names(self.awaited)} to fetch the final model, log any last values and close the session, "
-            f"or until they have been silent for {self._config.drain_seconds:.0f} s. Stopping it now keeps the results"
+            f"or until they have been silent for {self._config.drain_seconds:.0f} s. Stopping it now keeps the global "
+            "model, but a script may not have saved its own files yet"
         )
 
     def note_goodbye(self, who: Who) -> None:
