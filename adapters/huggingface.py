@@ -7,6 +7,7 @@ of them are private and may change in any release, so the callback checks that t
 
 from __future__ import annotations
 
+import glob
 import math
 import sys
 import threading
@@ -23,16 +24,19 @@ from torch import Tensor, distributed
 from ..common.errors import DilocoError, MissingLibrary, SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
+from ..common.run.folder import RunFolder
 from ..learner.arguments import launcher_options
 from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, is_stream, reseed_order, reseed_process, reseed_workers, samplers_of
+from .output_directory import Claim, OutputDirectory
 from .run_epochs import RunEpochs
 from .training import Training, can_share_rows, copy_number, require_names, unsupported, with_outside_parameters, wrap
 
 if find_spec("transformers") is None:
     raise MissingLibrary.of(__name__, "transformers[torch]>=5.6", extra="huggingface")
 
+from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS
 from transformers import DefaultFlowCallback, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
@@ -60,6 +64,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     """The session of the current or most recent call to train()."""
     _training: Training
     _trainer: Any
+    _output: Claim
 
     def __init__(
         self,
@@ -99,6 +104,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         try:
             with ExitStack() as cleanup:
                 wrap(cleanup, trainer, "_init_training_state", self._cap_resumed_epoch)
+                lock = cleanup.enter_context(ExitStack())
+                wrap(cleanup, trainer.callback_handler, "on_train_begin", partial(self._claim_directory, lock))
                 result = train(*args, **kwargs)
             if hasattr(self, "_training") and "on_train_end" not in self._training.called:
                 raise unsupported("transformers", "it has ended without calling on_train_end()")
@@ -179,12 +186,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             state.compute_steps(args, self.session.progress.steps)  # intervals that are given as fractions
         if is_stream(train_dataloader):
             training.wrap(train_dataloader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
-        # Claim the directory even if checkpoints are disabled, because save_model() writes there.
-        claimed = self._claim_directory(args.output_dir)
-        if claimed != args.output_dir and Path(state.best_model_checkpoint or "").parent != Path(claimed):
-            # A resumed state names the best checkpoint of a different learner, which may delete it at any time.
-            state.best_model_checkpoint = state.best_metric = state.best_global_step = None
-        args.output_dir = claimed
+        if self._output.warning:
+            training.warn("output_not_locked", self._output.warning)
 
         for name, wrapper in self._wrappers.items():
             training.wrap(trainer, name, wrapper)
@@ -248,8 +251,14 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         It tests for multiples of each interval, and the run advances by several of the script's steps at a time. So it
         is shown each of them. `state.global_step` stays local, because the mean loss and checkpoint names depend on it.
         """
-        for step in [state.global_step] if self._epochs is None else self._epochs.pass_steps(ahead=1):
+        if self._epochs is None:
+            return on_step_end(args, replace(state, max_steps=sys.maxsize), control, **more)
+        for_logging = replace(control)  # only evaluations and checkpoints wait for a merge
+        for step in self._epochs.pass_logging_steps():
+            on_step_end(args, replace(state, global_step=step, max_steps=sys.maxsize), for_logging, **more)
+        for step in self._epochs.pass_steps(ahead=1):
             on_step_end(args, replace(state, global_step=step, max_steps=sys.maxsize), control, **more)
+        control.should_log = for_logging.should_log
         return control
 
     def _check_wrappers(self) -> None:
@@ -279,13 +288,12 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     def _own_checkpoint(self, checkpoint: Any) -> Any:
         """Return the value of `resume_from_checkpoint` that selects this learner's own checkpoint.
 
-        Under `diloco up`, the first learner saves to the output directory, and the others to subdirectories. A learner
+        Under `diloco up`, the first learner saves to the output directory, and the others beside it. A learner
         that has not saved yet uses the first learner's checkpoint, unless that contains local tensors.
         """
         shared = Path(self._trainer.args.output_dir)
-        own = shared / f"learner-{copy_number()}"
-        has_own_directory = f"learner-{copy_number()}" in str(shared)  # through {learner} in the command
-        if not checkpoint or copy_number() <= 1 or has_own_directory:
+        own = Path(OutputDirectory(str(shared), copy_number()).preferred)
+        if not checkpoint or own == shared:
             return checkpoint
         newest = get_last_checkpoint(str(own)) if own.is_dir() else None
         has_local_tensors = bool((self._options | launcher_options()).get("local"))
@@ -319,13 +327,28 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer.save_model(_internal_call=True)  # as a push does; all ranks of a mesh take part in it
         return None
 
-    def _claim_directory(self, wanted: str) -> str:
-        """Lock an output directory for this learner on rank 0, and return its path on all ranks."""
+    def _claim_directory(
+        self, lock: ExitStack, on_train_begin: Callable[..., Any], args: Any, state: Any, *more: Any, **kwargs: Any
+    ) -> Any:
+        """Switch to this learner's own output directory before any callback, such as TensorBoard's, writes there."""
+        lock.close()  # auto_find_batch_size starts over after running out of memory
+        wanted = str(args.output_dir)
         group = learner_group(self._options.get("process_group"))
-        claimed = [self._training.claim_directory(wanted) if group is None or group.rank() == 0 else ""]
+        claims = [Claim(wanted)]
+        if group is None or group.rank() == 0:
+            claims = [OutputDirectory(wanted, copy_number()).claim(lock)]
         if group is not None:
-            distributed.broadcast_object_list(claimed, distributed.get_global_rank(group, 0), group)
-        return claimed[0]
+            distributed.broadcast_object_list(claims, distributed.get_global_rank(group, 0), group)
+        self._output = claims[0]
+        if self._output.path != wanted:
+            args.output_dir = self._output.path
+            if Path(state.best_model_checkpoint or "").parent != Path(args.output_dir):
+                # A resumed state names the best checkpoint of a different learner, which may delete it at any time.
+                state.best_model_checkpoint = None
+                state.best_metric = None
+                state.best_global_step = None
+        _exclude_runs_from_uploads(Path(args.output_dir))
+        return on_train_begin(args, state, *more, **kwargs)
 
     def _run_epochs(self, run_epoch: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
         """Run epochs until the run ends; a fast learner needs more than the Trainer has planned."""
@@ -436,6 +459,17 @@ def install(trainer: Any, callback: DilocoCallback) -> None:
         trainer.add_callback(callback)
     if getattr(trainer.train, "func", None) != callback.train:  # attach() may be called twice
         trainer.train = partial(callback.train, trainer, trainer.train)
+
+
+def _exclude_runs_from_uploads(output: Path) -> None:
+    """Keep run folders, which hold secret keys, off the Hub if they are inside the output, as with output_dir=".".
+
+    The Trainer has no option for that, so this extends the list of patterns that every upload skips.
+    """
+    for lock in [*output.glob("*/up.lock"), *output.glob("*/*/up.lock")]:
+        pattern = f"{glob.escape(str(lock.parent.relative_to(output)))}/*"
+        if RunFolder(lock.parent).holds_run and pattern not in DEFAULT_IGNORE_PATTERNS:
+            DEFAULT_IGNORE_PATTERNS.append(pattern)
 
 
 def _is_given_in_epochs(args: TrainingArguments, steps_per_epoch: int | None) -> bool:

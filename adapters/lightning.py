@@ -21,6 +21,7 @@ from ..learner.arguments import launcher_options
 from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, reseed_order, reseed_workers
+from .output_directory import OutputDirectory
 from .run_epochs import RunEpochs
 from .training import Training, can_share_rows, copy_number, require_names, unsupported, with_outside_parameters
 
@@ -333,7 +334,13 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def _claim_directories(self, trainer: Trainer) -> None:
         savers = [each for each in _callbacks(trainer, "ModelCheckpoint") if "://" not in str(each.dirpath)]
         wanted = {str(each.dirpath) for each in savers if trainer.is_global_zero}
-        claimed = trainer.strategy.broadcast({path: self._training.claim_directory(path) for path in wanted})
+        claimed = {}
+        for path in sorted(wanted):
+            claim = OutputDirectory(path, copy_number(), trainer.default_root_dir).claim(self._training.cleanup)
+            claimed[path] = claim.path
+            if claim.warning:
+                self._training.warn("output_not_locked", claim.warning)
+        claimed = trainer.strategy.broadcast(claimed)
         for each in savers:
             each.dirpath = claimed[str(each.dirpath)]
 
@@ -375,6 +382,30 @@ def install(trainer: Trainer, callback: DilocoCallback) -> None:
         raise SettingError(f"{package} {version} is not supported; install {package}>=2.4")
     if callback not in trainer.callbacks:
         trainer.callbacks.insert(len(trainer.callbacks) - len(_callbacks(trainer, "Checkpoint")), callback)
+    if copy_number() > 1:
+        _move_loggers(trainer)
+
+
+def _move_loggers(trainer: Trainer) -> None:
+    """Make the file loggers of this copy of `diloco up` write outside the first copy's directory.
+
+    No hook is early enough, because fit() begins by creating each logger's `version_N` directory.
+    """
+    has_fixed_version = getattr(trainer.logger, "_version", None) is not None
+    if has_fixed_version:  # ckpt_path="last" must still find the user's checkpoint; these move when training starts
+        for saver in _callbacks(trainer, "ModelCheckpoint"):
+            require_names(_package(trainer), saver, ["_ModelCheckpoint__resolve_ckpt_dir"])
+            saver.dirpath = saver._ModelCheckpoint__resolve_ckpt_dir(trainer)  # noqa: SLF001
+    for logger in trainer.loggers:
+        writes_files = any(base.__name__ in ("CSVLogger", "TensorBoardLogger") for base in type(logger).__mro__)
+        has_started = getattr(logger, "_experiment", None) is not None
+        if not writes_files or has_started or "://" in logger.save_dir:
+            continue
+        is_own = f"learner-{copy_number()}" in f"{logger.name}/{getattr(logger, '_version', '')}"
+        if not is_own:
+            own = OutputDirectory(logger.save_dir, copy_number(), trainer.default_root_dir).preferred
+            for name in vars(logger).keys() & {"_root_dir", "_save_dir"}:
+                setattr(logger, name, own)
 
 
 class _Limits:

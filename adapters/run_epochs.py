@@ -20,6 +20,7 @@ class RunEpochs:
         self._session, self.steps, self.steps_per_epoch = session, steps, steps_per_epoch
         self._ended, self._versions = self.step // steps_per_epoch, session.versions
         self._passed = self.step
+        self._logging_step = self.step
         self._passed_at = session.local_steps, session.versions
 
     @property
@@ -38,6 +39,15 @@ class RunEpochs:
     def end_epoch(self) -> None:
         """Record that the trainer has ended an epoch, on request or at the end of its loader."""
         self._ended, self._versions = round(self.step / self.steps_per_epoch), self._session.versions
+
+    def pass_logging_steps(self) -> range:
+        """Return the script's steps that this learner's current step stands for. Call it before the session counts it.
+
+        There is always at least one, so that logging continues while the run makes no progress, as in an outage.
+        """
+        previous = self._logging_step
+        self._logging_step = max(previous, self.step) + 1
+        return range(previous + 1, self._logging_step + 1)
 
     def pass_steps(self, *, ahead: int = 0) -> range:
         """Return the script's steps that the run has completed since the previous call, counting from 1.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
-import itertools
 import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -11,7 +9,6 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib import import_module
 from operator import attrgetter
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -20,7 +17,6 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from ..common.config import COPY_VARIABLE
 from ..common.errors import RunStopped, SettingError
-from ..common.log import get_logger
 from ..common.process import outcome
 from ..learner.arguments import check_first_training, launcher_options
 from ..learner.checks.training_checks import sample_of
@@ -31,8 +27,6 @@ from ..learner.state.logged_metrics import as_number
 from .batches import count_rows, is_stream, limit_prefetch, main_input, plain_batch_sampler, reseed_process
 from .learning_rate import follow_run
 from .shared_batches import MAX_INDICES, SharedBatches
-
-log = get_logger("learner")
 
 
 def copy_number() -> int:
@@ -301,35 +295,6 @@ class Training:
             same_shapes = (other for other in held if [p.shape for p in other] == [p.shape for p in own])
             if any(other[0] is not own[0] for other in same_shapes):
                 self.warn("callback_copies_weights", _COPY.format(type(callback).__name__))
-
-    def claim_directory(self, wanted: str) -> str:
-        """Lock and return an output directory: `wanted`, or a subdirectory if another learner is saving there.
-
-        Learners would delete each other's checkpoints. Under `diloco up`, `wanted` always belongs to learner 1.
-        """
-        is_own = f"learner-{self._copy}" in wanted  # through {learner} in the command
-        first = 1 if is_own else max(1, self._copy)
-        for number in itertools.count(first):
-            directory = Path(wanted, f"learner-{number}" if number > 1 else "")
-            directory.mkdir(parents=True, exist_ok=True)
-            lock = self.cleanup.enter_context((directory / ".diloco.lock").open("a"))
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                self.cleanup.callback(fcntl.flock, lock, fcntl.LOCK_UN)  # forked workers keep the file open
-            except BlockingIOError:
-                continue
-            except OSError as error:
-                self.warn(
-                    "output_not_locked", f"cannot lock {directory} ({error}); give each learner its own directory"
-                )
-            break
-        if number == 1:
-            return wanted
-        message = f"this learner saves to {directory}, because another one may be saving to {wanted}"
-        if self._copy:
-            message += "; to choose its directory yourself, put {learner} in the command's path"
-        log.info("output_moved", learner=self.session.name, message=message)
-        return str(directory)
 
     def warn(self, event: str, message: str) -> None:
         self._warnings.warn(event, message)

@@ -9,11 +9,12 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from typing import Any
 
-from ..common.config import TaskSettings
+from ..common.config import FIRST_LEARNER, TaskSettings
 from ..common.durations import format_duration
 from ..common.errors import DilocoError, SettingError
 from ..common.log import Repeats, configure, get_logger
 from ..common.printable import json_line
+from ..common.process.outcome import recorded_outputs
 from ..common.process.signals import stop_exit_code
 from ..common.process.stdio import deliver, make_stdout_expendable
 from ..common.registry.client import redis_advice
@@ -38,6 +39,7 @@ from .final_report import (
 from .hub import invitation_for
 from .ports import port_of
 from .preflight import Prepared, prepare
+from .programs import outcomes_folder
 from .remote_access import RemoteAccess
 from .run_storage import release
 from .signals import StopRequest
@@ -256,6 +258,8 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
         if config.evaluator:
             evaluate_final_model(folder, config.data, supervisor.prepared.local)
         show_results(folder, console, config.data)
+        for output in recorded_outputs(outcomes_folder(folder, FIRST_LEARNER)):
+            console.print(f"the Trainer's output is in {display_path(output)}", soft_wrap=True)
         final = read_summary(folder)
     elif supervisor.finished:
         save_report(folder, console)

@@ -15,10 +15,12 @@ from pathlib import Path
 from typing import NamedTuple, ParamSpec, TypeVar
 
 from ..errors import PERMANENT_EXIT_CODES, DilocoError
-from ..files import WRITING, write_text
+from ..files import WRITING, append_lines, write_text
 
 VARIABLE = "DECOUPLED_DILOCO_OUTCOMES"
 """The environment variable that names the folder for outcome files. If it is unset, nothing is recorded."""
+_OUTPUTS = "outputs"
+"""The file in that folder that lists the directories to which the command's Trainer saves."""
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -69,9 +71,24 @@ def records_errors(function: Callable[P, R]) -> Callable[P, R]:
 def recorded(folder: Path) -> list[Outcome]:
     """Return the outcomes in `folder`, newest first."""
     with suppress(FileNotFoundError):  # a full disk may have prevented the folder's creation
-        files = [path for path in folder.iterdir() if not path.name.startswith(WRITING)]
+        files = [path for path in folder.iterdir() if not path.name.startswith((WRITING, _OUTPUTS))]
         files.sort(key=lambda path: path.stat().st_mtime_ns, reverse=True)
         return [Outcome(*json.loads(path.read_bytes())) for path in files]
+    return []
+
+
+def record_output(directory: str) -> None:
+    """Tell the launcher that this command's Trainer saves to `directory`."""
+    if folder := os.environ.get(VARIABLE):
+        with suppress(OSError):  # only the summary needs it
+            append_lines(Path(folder) / _OUTPUTS, [str(Path(directory).absolute())])
+
+
+def recorded_outputs(folder: Path) -> list[Path]:
+    """Return the output directories that are recorded in `folder`, except those to which nothing was saved."""
+    with suppress(OSError):
+        directories = set(map(Path, (folder / _OUTPUTS).read_text("utf-8").splitlines()))
+        return sorted(each for each in directories if any(each.glob("*")))
     return []
 
 

@@ -42,7 +42,9 @@ def test_the_unchanged_trl_command_trains_on_two_learners(tmp_path: Path) -> Non
     with up(tmp_path, "--", str(Path(sys.executable).with_name("trl")), *command.split()) as run:
         assert run.wait(5 * START_SECONDS) == 0, run.output
     assert run.output.count("trainer_attached") == 2
-    first, second = (load_file(tmp_path / folder / "adapter_model.safetensors") for folder in ("out", "out/learner-2"))
+    assert "the Trainer's output is in out\n" in run.output
+    folders = ("out", "_diloco/learner-2/out")
+    first, second = (load_file(tmp_path / folder / "adapter_model.safetensors") for folder in folders)
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     assert all(tensor.any() for tensor in first.values()), "LoRA's B matrices start at zero"
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
@@ -193,7 +195,7 @@ def test_only_the_first_copy_pushes(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         attach(trainer, run.address)
         trainer.train()
     trainer.push_to_hub()
-    assert bool(list(tmp_path.rglob("pushed"))) == pushes
+    assert Path(trainer.args.output_dir, "pushed").exists() == pushes
 
 
 def test_an_old_lightning_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

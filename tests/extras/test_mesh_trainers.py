@@ -31,4 +31,5 @@ def test_a_trainer_in_each_process_of_a_mesh_ends_with_the_run_s_model(folder: P
 
 
 def test_each_process_group_gets_its_own_output_directory(folder: Path) -> None:
-    assert {Path(part["output"]) for part in results(folder, "groups")} == {folder, folder / "learner-2"}
+    second = folder.parent / "_diloco" / "learner-2" / folder.name
+    assert {Path(part["output"]) for part in results(folder, "groups")} == {folder, second}

@@ -129,6 +129,6 @@ def test_abandoned_sessions_leave_and_the_run_finishes(tmp_path: Path) -> None:
             notebook.run(TRAINER, error="KeyboardInterrupt")
             notebook.run("holds = False\ntrainer.train()\nassert callback.session.finished")
             assert up.wait(120) == 0, up.output
-    assert not (tmp_path / "out" / "learner-2").exists(), "an interrupted Trainer releases its output directory"
+    assert not (tmp_path / "_diloco" / "learner-2").exists(), "an interrupted Trainer releases its output directory"
     secret = Key.load(folder.path / "learner.key").secret
     assert secret not in up.output + "".join(path.read_text() for path in (folder.path / "logs").iterdir())

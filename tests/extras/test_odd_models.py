@@ -32,7 +32,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SyncerRun]:
     monkeypatch.chdir(tmp_path)
     with syncer_run(tmp_path, steps=24, sync_every=6) as run:
         yield run
-    assert not Path(".diloco.lock").exists(), "in other tests, the working directory is the repository"
+    assert not Path("_diloco").exists(), "in other tests, the working directory is the repository"
 
 
 @pytest.mark.parametrize(("dtype", "compiles"), [("float32", False), ("float32", True), ("bfloat16", False)])

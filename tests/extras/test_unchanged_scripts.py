@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import re
 import signal
 from collections.abc import Callable, Iterator
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import datasets
+import huggingface_hub
 import lightning.pytorch as pl
 import pytest
 import torch
@@ -103,7 +105,7 @@ class Script:
         usual = {"per_device_train_batch_size": BATCH, "eval_strategy": "epoch", "save_strategy": "no", "use_cpu": True}
         self.trainer = transformers.Trainer(
             self.net,
-            transformers.TrainingArguments("out", **{"disable_tqdm": True} | usual | more),
+            transformers.TrainingArguments(**{"output_dir": "out", "disable_tqdm": True} | usual | more),
             train_dataset=self.data,
             eval_dataset=ROWS,
             optimizers=(optimizer, self.schedule(optimizer)),
@@ -130,6 +132,7 @@ class Script:
         module.net = self.net
         usual = {"accelerator": "cpu", "logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
         self.trainer = pl.Trainer(callbacks=callbacks, enable_model_summary=False, **usual | more)
+        attach(self.trainer)
         held_out: Any = ROWS
         training = DataLoader(self.data, BATCH, shuffle=isinstance(self.data, list), **self.loader)
         self.trainer.fit(module, training, DataLoader(held_out, 8), ckpt_path=resume)
@@ -352,12 +355,12 @@ def test_copies_that_resume_from_one_checkpoint_are_independent(
     drawn: set[float] = set()
     more: dict[str, Any] = {"save_strategy": "epoch", "metric_for_best_model": "loss", "greater_is_better": True}
     Script("huggingface", None).train(max_steps=20, **more)
-    for copy, best in (("1", "out/checkpoint-10"), ("2", "out/learner-2/checkpoint-21")):
+    for copy, best in (("1", "out/checkpoint-10"), ("2", "_diloco/learner-2/out/checkpoint-21")):
         monkeypatch.setenv("DILOCO_COPY", copy)
         script = Script("huggingface", broker, during_step=draw, stop_run=False).train(
             resume="out/checkpoint-20", **more
         )
-        assert script.trainer.state.best_model_checkpoint == best
+        assert Path(script.trainer.state.best_model_checkpoint).samefile(best)
     assert len(drawn) == 2
 
 
@@ -422,17 +425,106 @@ def test_learners_do_not_share_a_checkpoint_directory(
         first.stop_after(1)
 
     Script(library, broker, during_step=train_another).train(**saves)
-    first, second = sorted(path.parent for name in ("checkpoint-1", "*.ckpt") for path in tmp_path.rglob(name))
-    assert second == first / "learner-2"
+    second, first = sorted(path.parent for name in ("checkpoint-1", "*.ckpt") for path in tmp_path.rglob(name))
+    assert first.parent == tmp_path
+    assert second.is_relative_to(tmp_path / "_diloco" / "learner-2")
+    assert not list(tmp_path.rglob("*.lock"))
+
+
+def files_in(folder: str) -> list[str]:
+    """List a folder recursively, without the times and process ids in TensorBoard's names."""
+    names = (str(path) for path in Path(folder).rglob("*"))
+    return sorted(re.sub(r"(?<=runs/)[^/]+|(?<=tfevents).*", "", name) for name in names)
+
+
+@pytest.mark.parametrize("logger", ["huggingface", "default", "fixed version"])
+def test_the_output_directory_looks_as_it_does_alone(
+    broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch, logger: str
+) -> None:
+    def train(address: str | None) -> None:
+        library = "huggingface" if logger == "huggingface" else "lightning"
+        script = Script(library, address, during_step=lambda script: script.stop_after(1), stop_run=False)
+        if library == "huggingface":
+            script.train(save_strategy="epoch", report_to="tensorboard")
+            script.trainer.save_model("out")
+        else:
+            chosen = True if logger == "default" else pl.loggers.CSVLogger("out", version="a")
+            script.train(default_root_dir="out", enable_checkpointing=True, logger=chosen)
+
+    train(None)
+    alone = files_in("out")
+    Path("out").rename("alone")
+    for copy in ("2", "1"):
+        monkeypatch.setenv("DILOCO_COPY", copy)
+        train(broker)
+    assert files_in("out") == alone
+
+
+def test_a_copy_with_a_moved_logger_finds_the_last_checkpoint(
+    broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DILOCO_COPY", "2")
+    for address in (None, broker):
+        script = Script("lightning", address, during_step=lambda script: script.stop_after(1), stop_run=False)
+        saver = pl.callbacks.ModelCheckpoint(save_last=True)
+        script.train(saver, resume="last", enable_checkpointing=True, logger=pl.loggers.CSVLogger("out", version="a"))
+    assert Path(script.trainer.ckpt_path).samefile("out/lightning_logs/a/checkpoints/last.ckpt")
+
+
+@pytest.mark.parametrize("output", ["out", "."])
+def test_a_push_has_neither_other_learners_files_nor_the_run_s_keys(
+    broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch, output: str
+) -> None:
+    pushed: set[str] = set()
+
+    def commit(*_: Any, operations: list[Any], **__: Any) -> None:
+        pushed.update(each.path_in_repo for each in operations)
+
+    # Only the requests to the Hub are replaced, so that the library itself selects the files.
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_DISABLE_XET", True)
+    monkeypatch.setattr(huggingface_hub.HfApi, "create_repo", lambda *_, **__: huggingface_hub.RepoUrl("me/model"))
+    monkeypatch.setattr(huggingface_hub.HfApi, "create_commit", commit)
+    Path("runs/a").mkdir(parents=True)
+    for name in ("settings.json", "up.lock", "learner.key"):
+        Path("runs/a", name).touch()
+    for copy, expected in (("2", set()), ("1", {"model.safetensors", "training_args.bin"})):
+        monkeypatch.setenv("DILOCO_COPY", copy)
+        script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1), stop_run=False)
+        script.train(output_dir=output, save_strategy="epoch", push_to_hub=True)
+        assert pushed == expected
+
+
+@both
+@pytest.mark.parametrize("interval", [1, 7])
+def test_logging_continues_while_the_syncer_is_down(run: SyncerRun, library: str, interval: int) -> None:
+    steps = 2 * STEPS  # long after the learner's assigned rows have run out
+
+    def interrupt(script: Script) -> None:
+        if len(script.rates) == 5:
+            run.crash()
+        if len(script.rates) > steps:
+            raise InterruptedError
+
+    script = Script(library, run.address, during_step=interrupt)
+    if library == "huggingface":
+        with pytest.raises(InterruptedError):
+            script.train(max_steps=-1, num_train_epochs=1000, logging_steps=interval)
+        lines = [each["step"] for each in script.trainer.state.log_history if "loss" in each]
+    else:
+        with pytest.raises(InterruptedError):
+            script.train(max_steps=-1, max_epochs=1000, log_every_n_steps=interval, logger=pl.loggers.CSVLogger("out"))
+        rows = csv.DictReader(Path(script.trainer.logger.log_dir, "metrics.csv").read_text().splitlines())
+        lines = [int(row["step"]) + 1 for row in rows if row["diloco/step"]]
+    assert lines == list(range(interval, steps + 1, interval))
 
 
 def test_the_first_copy_keeps_the_output_directory(
     broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for copy, expected in (("3", "out/learner-3"), ("1", "out")):
+    for copy, expected in (("3", "_diloco/learner-3/out"), ("1", "out")):
         monkeypatch.setenv("DILOCO_COPY", copy)
         script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1), stop_run=False).train()
-        assert script.trainer.args.output_dir == expected
+        assert Path(script.trainer.args.output_dir).samefile(expected)
 
 
 @pytest.mark.parametrize("method", ["_maybe_log_save_evaluate", "get_batch_samples"])
