@@ -445,7 +445,7 @@ def test_the_output_directory_looks_as_it_does_alone(
         library = "huggingface" if logger == "huggingface" else "lightning"
         script = Script(library, address, during_step=lambda script: script.stop_after(1), stop_run=False)
         if library == "huggingface":
-            script.train(save_strategy="epoch", report_to="tensorboard")
+            script.train(save_strategy="epoch", eval_strategy="no", report_to="tensorboard")
             script.trainer.save_model("out")
         else:
             chosen = True if logger == "default" else pl.loggers.CSVLogger("out", version="a")
@@ -490,7 +490,7 @@ def test_a_push_has_neither_other_learners_files_nor_the_run_s_keys(
     for copy, expected in (("2", set()), ("1", {"model.safetensors", "training_args.bin"})):
         monkeypatch.setenv("DILOCO_COPY", copy)
         script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1), stop_run=False)
-        script.train(output_dir=output, save_strategy="epoch", push_to_hub=True)
+        script.train(output_dir=output, save_strategy="epoch", eval_strategy="no", push_to_hub=True)
         assert pushed == expected
 
 
@@ -508,7 +508,7 @@ def test_logging_continues_while_the_syncer_is_down(run: SyncerRun, library: str
     script = Script(library, run.address, during_step=interrupt)
     if library == "huggingface":
         with pytest.raises(InterruptedError):
-            script.train(max_steps=-1, num_train_epochs=1000, logging_steps=interval)
+            script.train(max_steps=-1, num_train_epochs=1000, eval_strategy="no", logging_steps=interval)
         lines = [each["step"] for each in script.trainer.state.log_history if "loss" in each]
     else:
         with pytest.raises(InterruptedError):
