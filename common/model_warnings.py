@@ -35,6 +35,7 @@ MODEL_WARNINGS = LEARNER_WARNINGS | {
     "dataset_size_differs": "The datasets differ in size",
     "duplicate_batches": "Work is duplicated",
     "order_differs": "The learners order the rows differently",
+    "outlier": "A former learner was an outlier",
     "rows_differ": "The learners have different rows",
     "short_job": "The job is short",
     "zero_deltas": "Steps did not change the model",

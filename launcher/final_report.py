@@ -31,6 +31,7 @@ from ..monitor.checkpoints import read_checkpoints
 from ..monitor.console_without_markup import PlainConsole
 from ..monitor.dashboard.report import write_report
 from ..monitor.dashboard.view import RunView
+from ..monitor.learner_rows import shown_learners
 from ..monitor.read_status import RunSource, RunStatus, read_summary
 from ..monitor.watch import efficiency_rows, logged_rows
 from ..monitor.worth import describe_worth
@@ -73,15 +74,16 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
             rows.add_row(name, str(shown[name]))
     for label, text in efficiency_rows(status):
         rows.add_row(label, text)
-    for learner in shown["learners"]:
+    for learner in shown_learners(status):
+        values = learner.contribution()
         forms: dict[str, Callable[[float], str]] = {
             "merged_share": "{:.0%} merged".format,
             "weight_share": "{:.0%} of the recent weight".format,
             "rtt_ms": lambda ms: f"RTT {rounded_time(ms / 1000)}",
             "uplink_mbit": lambda mbit: f"{bit_rate(mbit)} up",
         }
-        if known := [form(learner[name]) for name, form in forms.items() if learner[name] is not None]:
-            rows.add_row(learner["name"], ", ".join(known))
+        if known := [form(values[name]) for name, form in forms.items() if values[name] is not None]:
+            rows.add_row(learner.name, ", ".join(known))
     console.print(rows)
     if worth := describe_worth(status.metrics):
         console.print(f"{worth}.", style="bold", soft_wrap=True)

@@ -14,6 +14,9 @@ from ..common.units import size
 from ..syncer.storage.backend import open_storage, reported
 from ..syncer.storage.catalog import KeptModel, kept_models
 
+SHOWN_CHECKPOINTS = 10
+"""The table shows at most this many checkpoints, from the oldest to the newest, and the best one."""
+
 
 def read_checkpoints(folder: RunFolder | None, location: str = "") -> list[KeptModel]:
     """List the checkpoints in the storage at `location`, by default that of `folder`. Raises DilocoError."""
@@ -40,7 +43,12 @@ def checkpoint_table(models: Sequence[KeptModel]) -> Table:
     metric = next((printable(model.evaluation.metric) for model in models if model.evaluation), "evaluation")
     numbers = [Column(name, justify="right") for name in ("checkpoint at step", "size", "training loss")]
     table = Table(*numbers, metric, "", box=None, padding=(0, 2, 0, 0), header_style="dim")
-    for model in models:
+    spaced = {i * (len(models) - 1) // (SHOWN_CHECKPOINTS - 1) for i in range(SHOWN_CHECKPOINTS)}
+    shown = [model for index, model in enumerate(models) if index in spaced or model.is_best]
+    if len(shown) < len(models):
+        table.caption = f"{len(shown)} of {len(models)} checkpoints; --json lists them all"
+        table.caption_justify = "left"
+    for model in shown:
         evaluated = "-"
         if (evaluation := model.evaluation) is not None:
             evaluated = f"{evaluation.loss:.4g}" + ("" if model.is_evaluated else f" at step {evaluation.step}")

@@ -19,7 +19,16 @@ from ..common.printable import printable
 from ..common.registry.client import connect
 from ..common.registry.registry import list_runs, read_status
 from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, parse_evaluations, saved_at
-from ..common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, newest_logged, perplexity, read_logged
+from ..common.run.metrics import (
+    ADDITIVE,
+    FORGOTTEN,
+    LearnerMetrics,
+    LoggedValue,
+    RunMetrics,
+    newest_logged,
+    perplexity,
+    read_logged,
+)
 from ..common.units import rounded_time
 from ..syncer.status.advice import advise, lasting_warnings
 from .alerts import OVER, Alert, advice_alerts, down_alerts, run_alerts
@@ -77,7 +86,7 @@ class RunStatus:
 
     metrics: RunMetrics
     learners: Sequence[LearnerMetrics] = ()
-    """The metrics of each learner, sorted by name."""
+    """The metrics of each learner that the syncer lists, sorted by name."""
     evaluations: Sequence[Mapping[str, Any]] = ()
     logged: Mapping[str, LoggedValue] = field(default_factory=dict)
     """The newest value of each metric that a learner has passed to session.log()."""
@@ -93,6 +102,23 @@ class RunStatus:
     seconds_left: float | None = None
     trouble: str = ""
     """A message that explains why this status is outdated or incomplete; '' if it is neither."""
+
+    @property
+    def forgotten(self) -> list[LearnerMetrics]:
+        """One row with the sums of the former learners that the syncer no longer lists; empty if there are none."""
+        sums = {name: getattr(self.metrics, f"forgotten_{name}") or 0 for name in ADDITIVE}
+        return [LearnerMetrics.of_group(FORGOTTEN, sums)] if self.metrics.forgotten_learners else []
+
+    @property
+    def goodput(self) -> float | None:
+        """The share of the learners' time that was spent in inner steps; None if it is unknown."""
+        everyone = [*self.learners, *self.forgotten]
+        counted = [row for row in everyone if row.name in self.requested or not self.requested]
+        if self.forgotten and len(counted) < len(self.requested):
+            return None  # the time of a requested learner may be in the sum of the forgotten ones
+        requested_seconds = len(self.requested) * (self.metrics.seconds or 0)
+        # Learners that join on their own come and go, so they count only while they are in the run.
+        return _share(_sum(counted, "inner_seconds"), requested_seconds or _sum(everyone, "since_first_step_seconds"))
 
     @property
     def blocked(self) -> str:
@@ -173,12 +199,10 @@ class RunStatus:
 
     def results(self) -> dict[str, Any]:
         """Return the output of `diloco up --json`, as docs/reference/glossary.md defines it."""
-        metrics, learners = self.metrics, self.learners
+        metrics = self.metrics
+        learners = [*self.learners, *self.forgotten]
         first, last = validation(self.evaluations)
         perplexities = {"perplexity_first": perplexity(first), "perplexity_last": perplexity(last)}
-        worked = _sum((row for row in learners if row.name in self.requested or not self.requested), "inner_seconds")
-        # Learners that join on their own come and go, so they count only while they are in the run.
-        allocated = len(self.requested) * (metrics.seconds or 0) or _sum(learners, "since_first_step_seconds")
         return {name: getattr(metrics, name) for name in SYNCER_METRICS} | {
             "steps": metrics.step,
             **({} if metrics.passes is None else {"passes": metrics.passes}),
@@ -190,7 +214,7 @@ class RunStatus:
             **({"missing_work": metrics.missing_work} if metrics.missing_work else {}),
             "warnings": lasting_warnings(metrics, learners),
             "faults": self.faults,
-            "goodput": _share(worked, allocated),
+            "goodput": self.goodput,
             "stall_share": _stall_share(learners),
             "bytes_up": metrics.bytes_up if learners else None,
             "bytes_down": metrics.bytes_down if learners else None,
@@ -342,7 +366,8 @@ class RunSource:
             LearnerMetrics.read({**row, "name": name, "local_steps": row.get("local_step")})
             for name, row in sorted(stored["learners"].items())
         ]
-        pids = {row.name: row.pid for row in learners if row.host == socket.gethostname()} | local.get("processes", {})
+        here = [row for row in learners if row.host == socket.gethostname() and row.state != "left"]
+        pids = {row.name: row.pid for row in here} | local.get("processes", {})
         age = self._age(stored["run"].get("updated_at"))
         written_at = stored["run"].get("updated_at") or time.time()
         silent_seconds = {name: written_at - row.get("last_seen", 0) for name, row in stored["learners"].items()}
@@ -411,6 +436,7 @@ def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
         learners=[
             LearnerMetrics.read({**row, "state": "lost" if row.get("state") == "lost" else "left"})
             for row in summary.get("learners", ())
+            if row["name"] != FORGOTTEN
         ],
         logged=read_logged(summary.get("logged")),
         **local,

@@ -22,6 +22,7 @@ from ..common.run.folder import RUNS, RunFolder
 from ..common.units import bit_rate, rounded_time, size
 from .alerts import OVER
 from .console_without_markup import PlainConsole, styled
+from .learner_rows import shown_learners
 from .read_status import RunSource, RunStatus, find_source, loss_unit
 from .worth import describe_worth
 
@@ -40,7 +41,7 @@ SHARES = {
     "uptime": "of the time, merges were on schedule",
 }
 COLUMNS = ("steps", "per step", "loss", "merged", "weight", "RTT", "uplink", "up", "down")
-STATES = {"live": "green", "stalled": "yellow", "lost": "red", "left": "dim"}
+STATES = {"live": "green", "stalled": "yellow", "lost": "red", "left": "dim", "gone": "dim"}
 
 
 class LiveDisplay:
@@ -280,7 +281,7 @@ def _learners(status: RunStatus, columns: Sequence[str]) -> Table:
     rows = Table(
         Column("learner", overflow="fold"), "state", *numbers, box=None, padding=(0, 1, 0, 0), header_style="dim"
     )
-    for row in status.learners:
+    for row in shown_learners(status):
         state, step, loss = row.state or "", row.step_seconds, row.loss
         cells = (
             _number(row.local_steps or 0, ","),

@@ -25,6 +25,20 @@ Activity = Literal["joining", "training", "losing", "stalled", "lost", "left"]
 """What a learner is doing, as displays show it. `losing` means that it trains, but most of its work is wasted."""
 LOST_CAUSES = ("overwritten", "late", "rejected", "down", "left", "outage")
 """Why tokens are lost. The run has a metric for each cause, and they add up to `tokens_lost`."""
+FORGOTTEN = "(forgotten)"
+"""Stands for all former learners that the syncer no longer lists. It is not a valid learner name."""
+ADDITIVE = (
+    "local_steps",
+    "tokens_reported",
+    "tokens_merged",
+    "tokens_lost",
+    "bytes_up",
+    "bytes_down",
+    "inner_seconds",
+    "session_seconds",
+    "since_first_step_seconds",
+)
+"""The metrics that are added up for a group of former learners. `RunMetrics` has those of the forgotten ones."""
 
 
 class LoggedValue(NamedTuple):
@@ -127,6 +141,26 @@ class RunMetrics(_StoredMetrics):
     """`met` if enough learners can send deltas for a merge; otherwise available and needed ones, as in `2 of 3`."""
     learners_live: int | None = None
     """Number of learners that have sent a heartbeat in the last three seconds."""
+    forgotten_learners: int | None = None
+    """Number of former learners that are no longer listed. A name counts each time that it is forgotten."""
+    forgotten_local_steps: int | None = None
+    """Inner steps of the forgotten learners."""
+    forgotten_tokens_reported: int | None = None
+    """Trained tokens of the forgotten learners."""
+    forgotten_tokens_merged: int | None = None
+    """Merged tokens of the forgotten learners."""
+    forgotten_tokens_lost: int | None = None
+    """Lost tokens of the forgotten learners."""
+    forgotten_bytes_up: int | None = None
+    """Uploaded bytes of the forgotten learners."""
+    forgotten_bytes_down: int | None = None
+    """Downloaded bytes of the forgotten learners."""
+    forgotten_inner_seconds: float | None = None
+    """Seconds inside the inner steps of the forgotten learners."""
+    forgotten_session_seconds: float | None = None
+    """Seconds in the session calls of the forgotten learners."""
+    forgotten_since_first_step_seconds: float | None = None
+    """Total seconds from the first step to the last report of the forgotten learners."""
     typical_step_seconds: float | None = None
     """Seconds of a typical learner's inner step; a global step lasts as long."""
     calls_open: int | None = None
@@ -324,6 +358,13 @@ class LearnerMetrics(_StoredMetrics):
             if kind == "logged" and isinstance(step := values.get(f"logged_step:{name}"), int):
                 logged[name] = LoggedValue(step, value if isinstance(value, int | float) else None)
         return super().read({**values, "logged": logged})
+
+    @classmethod
+    def of_group(cls, name: str, sums: Mapping[str, Any]) -> Self:
+        """Build one row for several former learners, from the sums of their ADDITIVE metrics."""
+        settled = sums["tokens_merged"] + sums["tokens_lost"]
+        merged_share = round(sums["tokens_merged"] / settled, 4) if settled else None
+        return cls(name=name, state="gone", merged_share=merged_share, **sums)
 
     @property
     def is_connected(self) -> bool:

@@ -31,6 +31,7 @@ MAX_EVENTS = 300
 MAX_STATES = 200
 """Maximum number of state changes in a learner's timeline."""
 MAX_METRICS = 64
+MAX_TIMELINES = 1024
 
 T = TypeVar("T")
 
@@ -229,10 +230,13 @@ def _timeline(records: Sequence[Record]) -> dict[str, Any]:
                 events.append(record | {"event": "returned" if len(changes) > 1 else "joined"})
     keys = ("at", "seconds", "event", "learner", "message", "error", "reason", "detail", "term", "resumed")
     joins = [(event["seconds"], event["learner"]) for event in events if _is_join(event)]
+    # Former learners are dropped first: the oldest learner of all may still be training.
+    by_relevance = sorted(states, key=lambda name: (states[name][-1][1] not in ("lost", "left"), states[name][-1][0]))
+    kept = set(by_relevance[-MAX_TIMELINES:])
     return {
-        "join_order": list(states)[-1024:],
+        "join_order": [name for name in states if name in kept],
         "joins": joins[-MAX_EVENTS:],
-        "states": {name: _without_brief_states(changes) for name, changes in list(states.items())[-1024:]},
+        "states": {name: _without_brief_states(changes) for name, changes in states.items() if name in kept},
         "events": _plain([{key: event[key] for key in keys if key in event} for event in events[-MAX_EVENTS:]]),
     }
 

@@ -707,7 +707,7 @@ class SyncerCore:
         self.admission.gate.drop_silent(now)
         self._continue_dismissal(now, real)
         self._request_log_if_outdated()
-        forgotten = self._forget_oldest()
+        forgotten = self._forget_oldest(now)
         if self.phase in (SyncerPhase.RUNNING, SyncerPhase.DRAINING):
             self._choose_interval(now)
             self.time_limit.reserve_last_rounds(self.rounds)
@@ -719,9 +719,9 @@ class SyncerCore:
         if not self.wal.is_writing:  # otherwise the entry in flight may already have them
             self.wal.is_requested |= self.wal.durable.is_outdated(self.rounds)
 
-    def _forget_oldest(self) -> tuple[str, ...]:
-        """Forget the former members beyond the limit, and return their names."""
-        names = tuple(member.name for member in self.rounds.forget_oldest())
+    def _forget_oldest(self, now: float) -> tuple[str, ...]:
+        """Forget the former members that have expired, and return their names."""
+        names = tuple(member.name for member in self.rounds.forget_oldest(now))
         for name in names:
             self.status.on_forgotten(name)
             self._screen.forget(name)

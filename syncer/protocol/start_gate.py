@@ -12,7 +12,7 @@ from ...common.config import Compensation, ScriptLength, SyncerConfig
 from ...common.epochs import Job
 from ...common.net.messages import Hello, Who
 from ...common.printable import first_names
-from ..rounds.membership import HASH_SITE, PRIVATE_SITE, REMEMBERED, SHARED_SITE, SILENCE_SECONDS
+from ..rounds.membership import HASH_SITE, MAX_WAITING, PRIVATE_SITE, SHARED_SITE, SILENCE_SECONDS
 from .actions import Actions
 
 EXPECTED_SECONDS = 60.0
@@ -122,7 +122,7 @@ class StartGate:
             return EXPECTED_SECONDS
         is_shared = Job.of(first, config.settings.compensation) is not None
         depends_on_peers = is_shared or (first.steps > 0 and not first.shared_data)
-        may_gather = config.open_length and depends_on_peers and not expected and count < REMEMBERED
+        may_gather = config.open_length and depends_on_peers and not expected and count < MAX_WAITING
         return GATHER_SECONDS if may_gather else 0.0
 
     def _announce(self, kind: str, name: str, what: str) -> None:

@@ -34,7 +34,6 @@ class Accounts:
         self._rebases = rebases
         self._retired: set[Who] = set()
         """Learners that are gone. Their accounts stay open while one of their deltas may still be merged."""
-        self._forgotten: set[str] = set()
 
     def book(self, merge: ClosedRound) -> None:
         """Record a merge: advance the version, count its deltas' tokens as merged, and overwritten work as lost."""
@@ -71,28 +70,16 @@ class Accounts:
         """Close this learner's token account once none of its deltas is waiting to be merged."""
         self._retired.add(who)
 
-    def forget(self, who: Who) -> None:
-        """Retire a learner, and schedule the removal of its name. Its counts remain in the run's totals."""
-        self.retire(who)
-        self._forgotten.add(who[0])
-
     @property
     def has_retired(self) -> bool:
-        """Whether any departed learner's account is still waiting to be closed or removed."""
-        return bool(self._retired or self._forgotten)
+        """Whether any departed learner's account is still waiting to be closed."""
+        return bool(self._retired)
 
-    def close_retired(self, in_flight: Collection[Who], members: Membership) -> None:
+    def close_retired(self, in_flight: Collection[Who]) -> None:
         """Count the pending work of retired learners as lost, except for those that have a delta `in_flight`."""
         for who in sorted(self._retired.difference(in_flight)):
             self.ledger.close(who)
             self._retired.discard(who)
-        for name in sorted(self._forgotten):
-            if name in members.by_name:  # it has joined again
-                self._forgotten.discard(name)
-            elif not any(self.ledger.open_incarnations(name)):
-                self._forgotten.discard(name)
-                self.ledger.forget(name)
-                members.counters.forget(name)
 
     # --- recovery ----------------------------------------------------------------------------------------------------
     def to_json(self) -> dict[str, Any]:

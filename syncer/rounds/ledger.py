@@ -14,9 +14,7 @@ from operator import add
 from typing import Any
 
 from ...common.net.messages import Who
-
-FORGOTTEN = "(forgotten)"
-"""Key for the sum over all learners that are no longer listed. It is not a valid learner name."""
+from ...common.run.metrics import FORGOTTEN
 
 
 @dataclass(frozen=True)
@@ -65,6 +63,14 @@ class Ledger:
         self._open: dict[Who, _TokenCounters] = {}
         self._closed: dict[str, TokenAccount] = {}
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> Ledger:
+        """Copy only what can change. Every merge needs a copy, and the default one visits each number."""
+        copied = Ledger(self._parameters)
+        copied._closed = dict(self._closed)
+        for who, each in self._open.items():
+            copied._open[who] = _TokenCounters(each.reported, [*each.mark], [*each.merged], dict(each.overwritten))
+        return copied
+
     def report(self, who: Who, tokens: int) -> None:
         """Record a learner's cumulative token count. A lower count than before is ignored."""
         counters = self._counters(who)
@@ -101,7 +107,9 @@ class Ledger:
             self._closed[who[0]] = self._closed.get(who[0], TokenAccount()) + self._sum(self._open.pop(who), ended=True)
 
     def forget(self, name: str) -> None:
-        """Move the token totals of `name`, whose accounts are all closed, into the anonymous sum FORGOTTEN."""
+        """Move the token totals of `name` into the anonymous sum FORGOTTEN. Its pending tokens count as lost."""
+        for who in list(self.open_incarnations(name)):
+            self.close(who)
         if name in self._closed:
             self._closed[FORGOTTEN] = self._closed.get(FORGOTTEN, TokenAccount()) + self._closed.pop(name)
 

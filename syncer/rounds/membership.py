@@ -22,8 +22,8 @@ from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from ...common.hardware import Hardware
 from ...common.net.messages import MAX_COUNT, Delta, LearnerHeartbeat, Who
 from ...common.numerics import weighted_quantile
+from ...common.run.metrics import FORGOTTEN
 from .estimates import StepRate, Uplink
-from .ledger import FORGOTTEN
 
 SUMMED = (
     "local_steps",
@@ -45,6 +45,8 @@ class LifetimeCounters:
     Memory is O(names).
     """
 
+    forgotten: int = 0
+    """The number of learners whose counters are summed under the key FORGOTTEN."""
     _ended: dict[str, Sums] = field(default_factory=dict)
     _present: dict[str, tuple[int, Sums]] = field(default_factory=dict)
 
@@ -67,6 +69,7 @@ class LifetimeCounters:
     def forget(self, name: str) -> None:
         """Remove the counters of `name`, but keep them in the run's totals under the key FORGOTTEN."""
         self._ended[FORGOTTEN] = _added(self.of(FORGOTTEN), self.of(name))
+        self.forgotten += 1
         self._ended.pop(name, None)
         self._present.pop(name, None)
 
@@ -79,9 +82,11 @@ class LifetimeCounters:
         return reduce(_added, map(self.of, {*self._ended, *self._present}), _NOTHING)
 
     def to_json(self) -> dict[str, Any]:
-        return {"ended": self._ended, "present": {name: list(present) for name, present in self._present.items()}}
+        present = {name: list(row) for name, row in self._present.items()}
+        return {"ended": self._ended, "present": present, "forgotten": self.forgotten}
 
     def load_json(self, rows: dict[str, Any]) -> None:
+        self.forgotten = rows["forgotten"]
         self._ended = {name: dict(row) for name, row in rows["ended"].items()}
         self._present = {name: (incarnation, dict(row)) for name, (incarnation, row) in rows["present"].items()}
 
@@ -107,8 +112,8 @@ STEP_SECONDS_FLOOR, UNCONFIRMED_STEP_SECONDS, MAX_RTT_SECONDS = 1e-6, 1e-3, 30.0
 """Guards against false timings. Every step time is raised to STEP_SECONDS_FLOOR, and one that step counts have not
 confirmed yet to as much as UNCONFIRMED_STEP_SECONDS. Round trips above MAX_RTT_SECONDS are ignored.
 """
-REMEMBERED = 256
-"""Maximum number of names that left or were lost and are still listed; the oldest are forgotten first."""
+MAX_WAITING = 256
+"""Maximum number of processes that are tracked while they wait to join."""
 SHARED_SITE, PRIVATE_SITE, HASH_SITE = "", "private/", "hash/"
 """The forms of `Member.site`, a dataset's ID: SHARED_SITE, PRIVATE_SITE + learner name, or HASH_SITE + data hash."""
 
@@ -333,6 +338,8 @@ class Membership:
 
     by_name: dict[str, Member] = field(default_factory=dict)
     counters: LifetimeCounters = field(default_factory=LifetimeCounters)
+    most_live: int = 0
+    """The largest number of members that were live at once, and so could be lost at once."""
     _waiting: dict[str, tuple[int, float]] = field(default_factory=dict)
 
     def get(self, who: Who) -> Member | None:
@@ -376,7 +383,7 @@ class Membership:
         if holder is None:
             self._waiting.pop(name, None)
             return "welcome"
-        if len(self._waiting) > REMEMBERED:
+        if len(self._waiting) > MAX_WAITING:
             self._waiting.clear()  # invented names must not exhaust the memory
         waiting, since = self._waiting.get(name, (incarnation, now))
         if waiting != incarnation:
@@ -442,23 +449,23 @@ class Membership:
 
     def silent(self, now: float) -> list[Member]:
         """Mark silent members as lost, and return the newly lost ones."""
-        gone = [m for m in self.live() if now - m.heard_at >= SILENCE_SECONDS]
+        live = self.live()
+        self.most_live = max(self.most_live, len(live))
+        gone = [m for m in live if now - m.heard_at >= SILENCE_SECONDS]
         for member in gone:
             member.state = "lost"
         return gone
 
-    def forget_oldest(self) -> list[Member]:
-        """Remove and return the oldest former members in excess of REMEMBERED."""
-        ended = sorted((m for m in self.by_name.values() if m.state in ("left", "lost")), key=lambda m: m.heard_at)
-        removed = ended[: max(0, len(ended) - REMEMBERED)]
-        for member in removed:
-            del self.by_name[member.name]
-        return removed
+    def forget(self, name: str) -> None:
+        """Remove a former member. Its counters remain in the run's totals."""
+        del self.by_name[name]
+        self.counters.forget(name)
 
     def to_json(self) -> list[Any]:
         return [[*m.who, m.state == "left", m.link.to_json()] for m in self.by_name.values()]
 
     def load_json(self, rows: list[Any], now: float) -> None:
+        self.most_live = len(rows)  # any of them may have been live
         for name, incarnation, has_left, link in rows:
             self.by_name[name] = Member(name, incarnation, now, now, "left" if has_left else "lost", is_restored=True)
             self.by_name[name].link.load_json(link)

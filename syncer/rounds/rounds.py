@@ -30,6 +30,7 @@ from ...common.run.tape import TapeWriter
 from .accounts import Accounts
 from .clock import Clock
 from .ending import Ending
+from .former_members import expired
 from .grace import OUTAGE_SECONDS
 from .lead_times import RoundPlan, plan_last_round, plan_round
 from .length import is_out_of_data
@@ -158,11 +159,17 @@ class Rounds:
         self.outage.returning.discard(who[0])
 
     @recorded
-    def forget_oldest(self) -> list[Member]:
-        """Remove and return the oldest former members beyond the limit, keeping only their share of the totals."""
-        gone = [] if self.outage.returning else self.members.forget_oldest()
+    def forget_oldest(self, now: float) -> list[Member]:
+        """Remove and return the former members that have expired, keeping only their part of the run's totals."""
+        if self.outage.returning:
+            return []
+        is_training = self.is_running and not self.ending.is_stopping and bool(self.members.training())
+        # A delta is weighted by its sender's dataset, and booked under its name.
+        senders = {name for name, _ in self.open.senders()}
+        gone = [member for member in expired(self.members, now, is_training=is_training) if member.name not in senders]
         for member in gone:
-            self.accounts.forget(member.who)
+            self.members.forget(member.name)
+            self.accounts.ledger.forget(member.name)
         return gone
 
     def _is_survey_due(self, now: float) -> bool:
@@ -306,7 +313,7 @@ class Rounds:
             decisions += self._open_last_rounds(now)
 
         if self.accounts.has_retired:
-            self.accounts.close_retired(self.open.senders(), self.members)
+            self.accounts.close_retired(self.open.senders())
         return decisions
 
     def next_deadline(self, now: float) -> float:

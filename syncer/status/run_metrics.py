@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ...common.net.capacity import mbit
-from ...common.run.metrics import LOST_CAUSES, LearnerMetrics, RunMetrics
+from ...common.run.metrics import ADDITIVE, FORGOTTEN, LOST_CAUSES, LearnerMetrics, RunMetrics
 from ..rounds.ledger import TokenAccount
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
@@ -200,8 +200,15 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
         bytes_down=counters["bytes_down"],
         **total.metrics(),
         **_lost_metrics(metrics.lost_by_cause, total.lost, is_finished=state == "finished"),
+        **_forgotten_metrics(rounds),
         **metrics.to_summary(),
     )
+
+
+def _forgotten_metrics(rounds: Rounds) -> dict[str, Any]:
+    counters = rounds.members.counters
+    sums = counters.of(FORGOTTEN) | rounds.accounts.ledger.account(FORGOTTEN).metrics()
+    return {"forgotten_learners": counters.forgotten} | {f"forgotten_{name}": sums[name] for name in ADDITIVE}
 
 
 def _settled(account: TokenAccount, rounds: Rounds) -> TokenAccount:

@@ -11,7 +11,7 @@ from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
 from ...common.epochs import FEW_CYCLES, FEW_STEPS, MOST_STEPS
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed
 from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Who
-from ...common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status
+from ...common.run.metrics import FORGOTTEN, LearnerMetrics, LoggedValue, RunMetrics, Status
 from ...common.tensors.fragments import Plan
 from ...common.units import rounded_time
 from ..rounds.membership import Member
@@ -183,7 +183,9 @@ class StatusTracker:
         return self.announcer.end_block()
 
     def on_forgotten(self, name: str) -> None:
-        """Drop all measurements of a learner that is no longer listed."""
+        """Drop all measurements of a learner that is no longer listed, but not a warning that it harmed the model."""
+        if warning := self.outliers.warnings.get(name):
+            self._warnings.record("outlier", warning)
         for measurements in (self.logged, self.outliers, self._zero_deltas, self._shares):
             measurements.forget(name)
         self._links.pop(name, None)
@@ -339,7 +341,7 @@ def describe_storage_outage(problem: str) -> str:
 
 def _short_job(rounds: Rounds) -> dict[str, str]:
     """Return a warning if several learners have shared so few steps that the model may be worse than one machine's."""
-    steps = [row.local_steps or 0 for row in learner_rows(rounds) if row.tokens_merged]
+    steps = [row.local_steps or 0 for row in learner_rows(rounds) if row.tokens_merged and row.name != FORGOTTEN]
     if rounds.shared is None or len(steps) < 2:
         return {}
     keeps_most_steps = rounds.shared.job.accumulation_steps > 1 and max(steps) >= MOST_STEPS * rounds.shared.job.steps

@@ -6,7 +6,7 @@ from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import MAX_COUNT, MAX_SECONDS, LearnerHeartbeat
-from decoupled_diloco.syncer.rounds.membership import REMEMBERED, SILENCE_SECONDS, Membership
+from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS, Membership
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import Contribution
 from hypothesis import example, given, settings
@@ -108,17 +108,6 @@ def test_reports_of_strangers_and_of_former_incarnations_are_nobody_s() -> None:
     members.join("a", 1, now=0.0)
     assert members.heartbeat(heartbeat("b"), 1.0) is None
     assert members.heartbeat(heartbeat("a", 2), 1.0) is None
-
-
-def test_names_that_ended_are_forgotten_before_they_fill_the_memory() -> None:
-    members = Membership()
-    for i in range(REMEMBERED + 50):
-        members.join(f"l{i}", 1, now=float(i))
-        members.leave((f"l{i}", 1))
-    assert len(members.forget_oldest()) == 50
-    assert len(members.by_name) == REMEMBERED
-    assert "l49" not in members.by_name
-    assert "l50" in members.by_name
 
 
 SECONDS = st.floats(0, MAX_SECONDS) | st.sampled_from([5e-324, MAX_SECONDS])

@@ -8,11 +8,9 @@ from dataclasses import replace
 import pytest
 from decoupled_diloco.syncer.protocol.end_of_run import describe_missing_work
 from decoupled_diloco.syncer.rounds import ending, open_rounds
-from decoupled_diloco.syncer.rounds.ledger import FORGOTTEN
-from decoupled_diloco.syncer.rounds.membership import REMEMBERED
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import Abandoned, ClosedRound, Drained
-from rounds_driver import SIZES, TOKENS, P, RoundsDriver, driven, of
+from rounds_driver import SIZES, P, RoundsDriver, driven, of
 
 
 def test_the_end_calls_every_fragment_once_more_and_gives_up_what_nobody_answers() -> None:
@@ -84,28 +82,6 @@ def test_the_end_asks_for_no_more_fragments_at_once_than_a_heartbeat_can_name(
         h.adopt_all()
     assert h.rounds.ending.state == "drained"
     assert sorted(u.call.fragment for u in of(h.actions, Abandoned)) == ([] if answering else list(range(P)))
-
-
-def test_memory_does_not_grow_with_the_names_that_come_and_go_and_no_total_changes() -> None:
-    h = driven(1)
-    sizes = []
-    for i in range(1, 3 * REMEMBERED):
-        passer = h.join(f"passer-{i}", 100 + i)
-        h.step(passer, 2)
-        h.rounds.left(passer.who, passer.steps, passer.steps * TOKENS)
-        del h.workers[passer.name]
-        h.rounds.forget_oldest()
-        h.tick()
-        sizes.append(len(json.dumps(h.rounds.to_json())))
-    assert max(sizes) <= 1.2 * sizes[REMEMBERED]
-    steps = 2 * 3 * REMEMBERED
-    assert h.rounds.accounts.ledger.total().reported == steps * TOKENS
-    assert h.rounds.members.counters.total()["local_steps"] == steps
-    assert h.rounds.accounts.ledger.account("passer-1").reported == 0
-    assert (
-        h.rounds.accounts.ledger.account(FORGOTTEN).reported
-        == h.rounds.members.counters.of(FORGOTTEN)["local_steps"] * TOKENS
-    )
 
 
 def test_a_resumed_machine_continues_with_books_and_versions() -> None:

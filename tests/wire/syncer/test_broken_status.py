@@ -22,7 +22,7 @@ from decoupled_diloco.common.net.messages import Hello, Metrics, Receipt, Stop, 
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.syncer import status
 from decoupled_diloco.syncer.guard import Guard
-from decoupled_diloco.syncer.rounds import membership
+from decoupled_diloco.syncer.rounds import former_members
 from diloco_lab.simulator.network import VirtualStorage
 from logged import logged
 from scripted_run import Learner, Run
@@ -108,7 +108,8 @@ def eventful_run(guard: Guard) -> object:
     network.at(2.5, lambda: setattr(network.syncer.health, "storage_problem", "the disk is full"))
     network.at(4.0, restart)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(membership, "REMEMBERED", 0)
+        patch.setattr(former_members, "KEPT", 0)
+        patch.setattr(former_members, "LEFT_SECONDS", 0)
         weights = run.finish(steady)
     network.syncer.status.summary(network.rounds, "finished", "")
     assert network.syncer.leader.term == 2

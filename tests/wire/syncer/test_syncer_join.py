@@ -12,7 +12,7 @@ from decoupled_diloco.common.errors import Occupied, Refused, SettingError
 from decoupled_diloco.common.net.frames import pack_layout
 from decoupled_diloco.common.net.messages import Hello, Message, Seed, Welcome
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
-from decoupled_diloco.syncer.rounds import membership
+from decoupled_diloco.syncer.rounds import former_members, membership
 from learner_thread import SHAPES, LearnerThread, dropping, tiny_model, unchanged
 from safetensors.torch import save_file
 from syncer_run import SyncerRun
@@ -105,7 +105,8 @@ def test_a_silent_learner_s_name_goes_to_its_successor_and_it_is_refused_when_it
 def test_a_learner_that_was_silent_so_long_that_it_was_forgotten_joins_again(
     run: SyncerRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(membership, "REMEMBERED", 0)
+    monkeypatch.setattr(former_members, "KEPT", 0)
+    monkeypatch.setattr(former_members, "OUTAGE_SECONDS", -1)
     a = run.learner("a", merges=0)
     a.wait_joined()
     a.alter = dropping(Message)
