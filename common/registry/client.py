@@ -244,6 +244,7 @@ def _commands(keys: RedisKeys) -> list[tuple[object, ...]]:
         ("ZREMRANGEBYRANK", keys.history, 0, 0),
         ("ZRANGE", keys.learners, 0, -1),
         ("ZREM", keys.learners, "a"),
+        ("EXISTS", learner),
         ("DEL", learner),
         ("XADD", keys.events, "MAXLEN", "~", 1, "*", "kind", ""),
         ("XREVRANGE", keys.events, "+", "-", "COUNT", 1),

@@ -2,6 +2,7 @@
 
 A Redis that was flushed, restarted or frozen, or that lost a key, is therefore complete again within a second of
 recovering. The transaction is conditional on the term in Redis, so a deposed syncer cannot overwrite its successor.
+Only the hashes of former learners are left out while they are unchanged and present, since there can be hundreds.
 """
 
 from __future__ import annotations
@@ -80,6 +81,8 @@ class RegistryWriter(threading.Thread):
         self._client: Any = None
         self._written_names: dict[str, frozenset[str]] = {}
         """For each key: the fields or members that may have been written to Redis."""
+        self._former: dict[str, Mapping[str, str]] = {}
+        """The hashes of former learners as of the last write, by key; empty unless that write succeeded."""
         self._confirmed_events = 0
         """Number of events known to have reached Redis."""
         self._sent, self._sent_at = 0, ""
@@ -120,6 +123,8 @@ class RegistryWriter(threading.Thread):
 
     def _write(self) -> tuple[list[str], int]:
         """Write one snapshot. Return the keys that had vanished from Redis, and the number of dropped events."""
+        written = self._former
+        self._former = {}
         self._client = self._client or connect(self._url)
         # A Redis that resumes after a freeze still executes the commands of an abandoned connection. It does so before
         # it answers this, so older values cannot overwrite newer ones, and no event is written twice.
@@ -132,15 +137,24 @@ class RegistryWriter(threading.Thread):
         events = snapshot.events if is_stream_lost else snapshot.events[max(0, kept - waiting) :]
         self._sent, self._sent_at = snapshot.event_count, snapshot.events[-1]["at"] if kept else ""
         history = self._missing_history(snapshot.history)
+        former = {key: fields for key, fields in snapshot.values.items() if fields.get("state") in ("left", "lost")}
+        skipped = self._up_to_date(former, written)
         with self._client.pipeline(transaction=True) as pipe:
             self._begin(pipe, snapshot.values)
             if history:
                 pipe.zadd(self._keys.history, history).zremrangebyrank(self._keys.history, 0, -HISTORY_RECORDS - 1)
-            vanished = self._execute(pipe, snapshot.values, events)
+            vanished = self._execute(pipe, snapshot.values, events, skipped)
+        self._former = former
         self._confirmed_events, self._history_at = self._sent, max(history.values(), default=self._history_at)
         if is_stream_lost:
             vanished.insert(0, self._keys.events)
         return vanished, max(0, waiting - kept)
+
+    def _up_to_date(self, hashes: Mapping[str, object], written: Mapping[str, object]) -> set[str]:
+        """Return the keys of the `hashes` that have not changed since they were `written`, unless one has vanished."""
+        unchanged = {key for key, fields in hashes.items() if fields == written.get(key)}
+        are_all_present = bool(unchanged) and self._client.exists(*unchanged) == len(unchanged)
+        return unchanged if are_all_present else set()
 
     def _missing_history(self, records: tuple[tuple[str, float], ...]) -> dict[str, float]:
         """Return the history records that Redis lacks: the new ones, or all if the last one written has vanished."""
@@ -189,10 +203,16 @@ class RegistryWriter(threading.Thread):
                 pipe.delete(keys.learner(name))
 
     def _execute(
-        self, pipe: Any, values: Mapping[str, Mapping[str, str]], events: tuple[Mapping[str, str], ...]
+        self,
+        pipe: Any,
+        values: Mapping[str, Mapping[str, str]],
+        events: tuple[Mapping[str, str], ...],
+        skipped: set[str],
     ) -> list[str]:
         checks: list[tuple[int, str, int]] = []  # index of the reply, key, names that it adds if nothing has vanished
         for key in {**self._written_names, **values}:
+            if key in skipped:
+                continue
             fields, held = values.get(key, {}), self._written_names.get(key, frozenset())
             if held - fields.keys():  # a learner was forgotten
                 pipe.delete(key)

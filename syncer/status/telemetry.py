@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -45,6 +45,8 @@ class Telemetry:
         self._write_failures = Repeats(60.0)
         self._history = HistoryRecorder()
         self._published_step = 0
+        self._former: dict[str, tuple[LearnerMetrics, LearnerMetrics]] = {}
+        """The last metrics of each former learner: as the core gave them, and as they were published."""
         self._began_at = self._merged_at = round(time.time(), 3)
 
     def keep_published_step(self, steps: int) -> None:
@@ -159,7 +161,7 @@ class Telemetry:
             run = replace(run, merged_at=self._merged_at)
         if run.state == "running":
             run = replace(run, step=max(run.step or 0, self._published_step))
-        learners = [self._publish_learner(learner, now - status.at) for learner in status.learners]
+        learners = self._publish_learners(status.learners, now - status.at)
         row = dict(vars(run))
         row |= {WARNING_PREFIX + kind: message for kind, message in row.pop("warnings").items()}
         self.registry.publish_run(**row)
@@ -171,6 +173,19 @@ class Telemetry:
     def rejection_counts(self) -> dict[str, int]:
         """Return the number of rejected messages, by `learner:reason`."""
         return {f"{name}:{reason}": times for (name, reason), times in sorted(self.rejected.items())}
+
+    def _publish_learners(self, learners: Sequence[LearnerMetrics], clock_began_at: float) -> list[LearnerMetrics]:
+        """Publish the learners' metrics, except those of former learners that have not changed. Return all of them."""
+        previous = self._former
+        self._former = {}
+        rows = []
+        for learner in learners:
+            known = previous.get(learner.name)
+            row = known[1] if known and known[0] == learner else self._publish_learner(learner, clock_began_at)
+            if not learner.is_connected:
+                self._former[learner.name] = (learner, row)
+            rows.append(row)
+        return rows
 
     def _publish_learner(self, learner: LearnerMetrics, clock_began_at: float) -> LearnerMetrics:
         """Write one learner's metrics to Redis, and return them with their times converted to Unix time."""

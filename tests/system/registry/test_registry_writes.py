@@ -124,6 +124,21 @@ def test_a_forgotten_learner_is_gone_and_starts_again(full_pair: RegistryAndRedi
     assert not full_pair.logged("registry_lost")
 
 
+def test_a_former_learner_is_rewritten_only_if_it_changes_or_vanishes(full_pair: RegistryAndRedis) -> None:
+    client = full_pair.client
+    key = KEYS.learner("a")
+    full_pair.registry.publish_learner("a", 3.0, state="lost")
+    wait_for(lambda: client.hget(key, "state") == "lost", "it is written")
+    client.hset(key, "state", "untouched")
+    full_pair.registry.publish_run(step=12345)
+    wait_for(lambda: client.hget(KEYS.run, "step") == "12345", "another write")
+    assert client.hget(key, "state") == "untouched"
+    client.delete(key)
+    wait_for(lambda: client.hget(key, "state") == "lost", "it is restored")
+    full_pair.registry.publish_learner("a", 4.0, state="left")
+    wait_for(lambda: client.hget(key, "state") == "left", "the change is written")
+
+
 def test_a_flushed_store_is_whole_again_and_one_warning_reports_it(full_pair: RegistryAndRedis) -> None:
     before = full_pair.seen()
     full_pair.client.flushall()
