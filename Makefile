@@ -19,7 +19,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow test-slow-part check setup test-storage test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow test-slow-part check setup test-storage test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes clean
 
 help:            ## list the common targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "%-12s %s\n", $$1, $$2}'
@@ -184,6 +184,11 @@ test-bench: setup
 # Kill and freeze real processes hundreds of times, and check the guarantees of docs/operate/failures.md.
 chaos: setup
 	$(BIN)/pytest -m chaos -n 4 --dist loadgroup -raP --timeout=3600 tests/chaos
+
+# Let learners join and depart for an hour, and measure what grows (docs/operate/failures.md).
+soak: setup
+	mkdir -p build
+	$(BIN)/diloco-lab bench soak --out build/soak.jsonl
 
 # Send invalid frames to a live run for a minute.
 test-fuzz: setup

@@ -56,7 +56,7 @@ class Processes:
     def start(self, name: str, module: str, *arguments: object) -> int:
         """Run `python -m MODULE`; returns its process id."""
         command = [*module_command(module), *map(str, arguments)]
-        child = self._children.add(name, lambda: spawn(command, self._output(name), threads=1))
+        child = self._children.add(name, lambda: spawn(command, self.output(name), threads=1))
         return 0 if child.process is None else child.process.pid
 
     def stop(self, name: str, seconds: float) -> None:
@@ -83,7 +83,7 @@ class Processes:
             code = None if child.process is None else child.process.poll()
             if code is not None and (code or name not in self.may_finish):
                 how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
-                said = last_line(self._output(name))
+                said = last_line(self.output(name))
                 raise DilocoError(f"the benchmark's process {name} {how}" + (f": {said}" if said else ""))
 
     def gather(self, stage: str, names: Iterable[str]) -> list[dict[str, Any]]:
@@ -97,7 +97,8 @@ class Processes:
         self.gather(stage, names)
         (self.folder / stage).touch()
 
-    def _output(self, name: str) -> Path:
+    def output(self, name: str) -> Path:
+        """Return the file with a child's standard output and standard error."""
         return self.folder / f"{name}.log"
 
 

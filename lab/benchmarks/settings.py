@@ -128,3 +128,17 @@ class ScaleBench(Settings):
     """Smallest size, in millions of parameters, at which the syncer is also checkpointed, killed and recovered."""
     plot: Path | None = None
     """PNG file for a plot of the results."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SoakBench(Settings):
+    """Settings of the soak benchmark."""
+
+    samples: int = setting(60, at_least=4)
+    """Number of samples."""
+    sample_seconds: float = setting(60.0, at_least=1)
+    """Time between two samples, in seconds."""
+    visit_steps: int = setting(40, at_least=1)
+    """Steps that each visiting learner takes before it departs. A step lasts about 0.1 s."""
+    out: Path | None = None
+    """File to which each sample is written at once, as a line of JSON."""

@@ -13,7 +13,16 @@ from decoupled_diloco.common.printable import json_line
 from decoupled_diloco.common.process.loading import loading
 from decoupled_diloco.common.process.stdio import echo
 
-from ..benchmarks.settings import BrokerBench, ChaosBench, CodecBench, LiveBench, MergeBench, ScaleBench, WanBench
+from ..benchmarks.settings import (
+    BrokerBench,
+    ChaosBench,
+    CodecBench,
+    LiveBench,
+    MergeBench,
+    ScaleBench,
+    SoakBench,
+    WanBench,
+)
 
 if TYPE_CHECKING:
     from ..benchmarks.result import Result
@@ -148,6 +157,20 @@ def chaos(*, as_json: bool, **options: Any) -> None:
     _show(result, as_json=as_json)
     if violations := result.metrics["violations"]:
         raise DilocoError(f"{violations[0]} (violation 1 of {len(violations)}); --logs keeps the processes' logs")
+
+
+@bench.command()
+@options_of(SoakBench)
+@AS_JSON
+def soak(*, as_json: bool, **options: Any) -> None:
+    """Measure how CPU time and memory change in an hour of joins and departures.
+
+    Example: diloco-lab bench soak --out soak.jsonl
+    """
+    with loading():
+        from ..benchmarks.soak import bench_soak
+
+    _show(bench_soak(SoakBench.of(options)), as_json=as_json)
 
 
 @bench.command()

@@ -167,3 +167,15 @@ def test_sizes_that_cannot_be_are_refused_before_anything_starts() -> None:
     assert process.returncode == 2
     assert "--fragments 3" in errors
     assert errors.count("\n") == 1
+
+
+@pytest.mark.bench
+@pytest.mark.skipif(sys.platform != "linux", reason="the soak reads /proc")
+def test_soak(tmp_path: Path) -> None:
+    out = tmp_path / "soak.jsonl"
+    metrics = measured("soak", "--samples", "4", "--sample-seconds", "5", "--visit-steps", "5", "--out", str(out))
+    assert len(out.read_text().splitlines()) == 5
+    assert metrics["left"] > 0
+    assert metrics["cpu_ratio"] > 0
+    assert {"up", "dashboard", "redis", "broker", "syncer", "learner-3"} <= set(metrics["growth_mb"])
+    assert 0 < metrics["summary_lines"] <= 60
