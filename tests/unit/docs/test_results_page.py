@@ -9,6 +9,7 @@ from pathlib import Path
 from statistics import median
 
 import pytest
+from diloco_lab.benchmarks.soak import summarize
 from diloco_lab.experiments.analysis import differences, markdown, speedups
 from diloco_lab.experiments.catalogue import SUITES, suite
 from diloco_lab.experiments.runner import ResultsFile
@@ -16,7 +17,7 @@ from diloco_lab.experiments.runner import ResultsFile
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PAGES = [(DOCS / "method" / name).read_text(encoding="utf-8") for name in ("results.md", "departures.md")]
-NOT_SUITES = {"same-job", "short-jobs", "fine-tuning", "wide-matrices"}
+NOT_SUITES = {"same-job", "short-jobs", "fine-tuning", "wide-matrices", "soak"}
 PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - NOT_SUITES)
 SECTIONS = [section for page in PAGES for section in page.split("\n## ") if "diloco-lab compare --suite " in section]
 DIFFERENCE = r"[+-]\d+\.\d%(?: \([+-][\d.]+ to [+-][\d.]+\))?"
@@ -99,3 +100,10 @@ def test_high_momentum_was_worse_as_the_advice_says() -> None:
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_no_healthy_learner_was_named_as_an_outlier(name: str) -> None:
     assert {row["outliers"] for row in results(name).rows if "network" in row} == {0}
+
+
+def test_the_soak_results_are_those_of_its_rows() -> None:
+    result = summarize([*map(json.loads, (DOCS / "results" / "soak.jsonl").read_text(encoding="utf-8").splitlines())])
+    page = (DOCS / "operate" / "failures.md").read_text(encoding="utf-8")
+    quoted = [result.title, f"a factor of {result.metrics['cpu_ratio']},", *map(" | ".join, result.rows)]
+    assert [text for text in quoted if text not in page] == []
