@@ -389,7 +389,7 @@ def install(trainer: Trainer, callback: DilocoCallback) -> None:
 def _move_loggers(trainer: Trainer) -> None:
     """Make the file loggers of this copy of `diloco up` write outside the first copy's directory.
 
-    No hook is early enough, because fit() begins by creating each logger's `version_N` directory.
+    No hook is early enough, because fit() begins by creating each logger's version directory.
     """
     has_fixed_version = getattr(trainer.logger, "_version", None) is not None
     if has_fixed_version:  # ckpt_path="last" must still find the user's checkpoint; these move when training starts
