@@ -159,7 +159,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
 @group.command()
 @options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "memory_gb", "tape", "stop_redis", "learners")
 @options_of(SyncerConfig, "keep_gb", "wait_for", "max_time")
-@options_of(SyncerConfig, "lease_seconds", "keep_serving", "metrics_address", "tensorboard")
+@options_of(SyncerConfig, "lease_seconds", "keep_serving", "serve_finished", "metrics_address", "tensorboard")
 @options_of(UpConfig, "directory", "storage", "data", "preset")
 @click.option(
     "--own-model",
@@ -657,6 +657,20 @@ def report(run: str, redis: str | None, to: Path | None) -> None:
         sys.stdout.buffer.write(render_report(source).encode())
     else:
         show_report(source, to)
+
+
+@group.command(hidden=True, context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True})
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+def supervise(arguments: tuple[str, ...]) -> int:
+    """Run a command as the first process of a Compose container.
+
+    The command is restarted by the rules of `diloco up`.
+
+    Example: diloco supervise learner -- python train.py
+    """
+    from ..launcher import container
+
+    return container.supervise(arguments)
 
 
 def main(arguments: list[str] | None = None, program: click.Group = group) -> NoReturn:

@@ -47,7 +47,7 @@ OPTIONS = {
     "Merge, outer optimizer and adoption": """--weighting --flatten-gain --outer-lr --outer-momentum --outer-optimizer
         --adopt --compensation --exclude-outliers""",
     "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --save-state --lease-seconds
-        --save-model --keep-serving --join-timeout --orphan-timeout --notice-seconds""",
+        --save-model --keep-serving --serve-finished --join-timeout --orphan-timeout --notice-seconds""",
     "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",
     "Monitoring and output": "--dashboard --dashboard-port --metrics-address --tensorboard --json --tape",
 }

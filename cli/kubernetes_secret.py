@@ -1,8 +1,9 @@
 """The Kubernetes Secret with a run's keys (`diloco keys secret`), in the layout that the Helm chart mounts.
 
     broker.key             the broker's key pair
-    RUN.ROLE.ROLE.json     the broker's grant for each role
+    RUN.ROLE.NAME.json     the broker's grant for each key
     ROLE.key               the key of each role; its holders may be called ROLE or ROLE-*
+    owner.key              the key of the learners in the hub's own release, which may also stop the run
     redis-password
 
 It is one Secret, so that it is created atomically. Learners and the syncer mount only their own key. The broker
@@ -33,6 +34,7 @@ def new_secret(name: str, run: str) -> dict[str, Any]:
     with TemporaryDirectory() as folder:
         ring = Path(folder)
         entries = {f"{role}.key": new_key(ring, role=role, run=run, name=role).text() for role in ROLES}
+        entries["owner.key"] = new_key(ring, role="learner", run=run, name="owner", may_stop=True).text()
         entries |= {path.name: path.read_text("utf-8") for path in ring.rglob("*") if path.is_file()}
     entries["redis-password"] = secrets.token_hex(32)
     return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": entries}

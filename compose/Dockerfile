@@ -11,7 +11,7 @@ ENV LANG=C.UTF-8 PYTHONUNBUFFERED=1 PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_C
 # A new named volume inherits the owner and mode of its first mount point, so the user diloco owns all of these.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /tmp --shell /usr/sbin/nologin diloco \
     && install -d -o diloco -g diloco -m 700 /data /keys /keys/broker /keys/syncer /keys/learner /keys/observer \
-       /keys/redis /keys/redis-client /orphans \
+       /keys/redis /keys/redis-client /keys/failures /failures /orphans \
     && install -d -o diloco -g diloco -m 755 /results
 
 FROM base AS package

@@ -5,11 +5,12 @@ services:
   syncer:
     environment:
       DILOCO_OWN_MODEL: "true"
+      DILOCO_LEARNERS: ${DILOCO_LEARNERS:-2} # they start together, so that a short job is divided among all
 
   learner:
     build:
       args: {PACKAGES: "${DILOCO_PACKAGES:-}"}
-    command: learner -- ${DILOCO_COMMAND:?give the command that trains, such as python train.py}
+    command: supervise learner -- ${DILOCO_COMMAND:?give the command that trains, such as python train.py}
     working_dir: /project
     shm_size: 8g # for data loader workers
     environment:

@@ -15,7 +15,6 @@ services:
     shm_size: 8g  # for DataLoader workers and NCCL; only what is used takes memory
     deploy:
       resources:
-        limits: {memory: "${DILOCO_LEARNER_MEMORY:-0}"}  # no limit: the global model and pinned buffers grow with the model
         reservations:
           devices:
             - driver: nvidia

@@ -29,15 +29,16 @@ services:
       target: learner
       args:
         TORCH_INDEX: ${DILOCO_TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
-    init: true
+    init: false # `diloco supervise` is the first process; see compose.yaml
     user: "10001:10001"
     read_only: true
     tmpfs: [/tmp]
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     restart: on-failure:5
-    stop_grace_period: 30s # longer than --notice-seconds
-    command: [learner]
+    pre_stop: [{command: [touch, /tmp/paused]}]
+    stop_grace_period: 35s # longer than --notice-seconds
+    command: [supervise, learner]
     environment:
       DILOCO_BROKER: ${DILOCO_BROKER:?give the broker as tcp://HOST:5550}
       DILOCO_KEY: /keys/learner/key
@@ -51,6 +52,7 @@ services:
       DILOCO_ORPHAN_TIMEOUT_SECONDS:
     volumes:
       - key:/keys/learner:ro
+      - failures:/failures
       - orphans:/orphans
     depends_on:
       key: {condition: service_completed_successfully}
@@ -63,8 +65,9 @@ services:
     deploy:
       replicas: ${DILOCO_LEARNERS:-2}
       resources:
-        limits: {memory: "${DILOCO_LEARNER_MEMORY:-4g}", cpus: "${DILOCO_LEARNER_CPUS:-0}"}
+        limits: {memory: "${DILOCO_LEARNER_MEMORY:-0}", cpus: "${DILOCO_LEARNER_CPUS:-0}"}
 
 volumes:
   key: {}
+  failures: {}
   orphans: {}

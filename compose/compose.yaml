@@ -4,18 +4,23 @@
 name: diloco
 
 x-part: &part
-  init: true
   user: "10001:10001"
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # Docker restarts after any non-zero exit code (but not after `stop`), so only the retry limit ends a crash loop.
-  restart: on-failure:5
-  stop_grace_period: 30s # longer than a learner's --notice-seconds
   logging:
     driver: json-file
     options: {max-size: 10m, max-file: "3"}
+
+# `diloco supervise` restarts a crashed process inside its container. Docker's policy brings the container back after a
+# reboot, unless it has finished or was paused. launcher/container.py explains how the two work together.
+x-supervised: &supervised
+  <<: *part
+  init: false
+  restart: on-failure:5
+  pre_stop: [{command: [touch, /tmp/paused]}]
+  stop_grace_period: 35s # longer than a learner's --notice-seconds
 
 x-broker-image: &broker-image
   context: ..
@@ -91,6 +96,7 @@ services:
   # Creates keys and the Redis password on the first start, keeps them on later ones, and exits.
   keys:
     <<: *part
+    init: true
     attach: false # `run keys new` prints a secret, which an attached `up` would show as well
     build: *broker-image
     entrypoint: [diloco, keys]
@@ -106,13 +112,14 @@ services:
       - keys-observer:/keys/observer
       - keys-redis:/keys/redis
       - keys-redis-client:/keys/redis-client
+      - failures:/keys/failures
       - redis:/data
       - ${DILOCO_RESULTS:-results}:/results
 
   redis:
-    <<: *part
+    <<: *supervised
     image: redis:7-alpine
-    command: [redis-server, /keys/redis/redis.conf]
+    command: [/keys/redis/serve]
     networks: [store]
     volumes:
       - keys-redis:/keys/redis:ro
@@ -132,9 +139,9 @@ services:
         limits: {memory: "${DILOCO_REDIS_MEMORY:-256m}", cpus: "${DILOCO_REDIS_CPUS:-0}"}
 
   broker:
-    <<: *part
+    <<: *supervised
     build: *broker-image
-    command: [broker, --host, 0.0.0.0, --port, "5550", --keys, /keys/broker]
+    command: [supervise, broker, --host, 0.0.0.0, --port, "5550", --keys, /keys/broker]
     networks: [default]
     ports: ["${DILOCO_PORT:-5550}:5550"]
     environment:
@@ -144,6 +151,7 @@ services:
       DILOCO_QUEUE_MIB:
       DILOCO_EXIT_WHEN_IDLE_SECONDS: ${DILOCO_EXIT_WHEN_IDLE_SECONDS:-20}
     volumes:
+      - failures:/failures
       - keys-broker:/keys/broker:ro
       - keys-observer:/keys/observer:ro
     depends_on:
@@ -156,12 +164,12 @@ services:
         limits: {memory: "${DILOCO_BROKER_MEMORY:-1g}", cpus: "${DILOCO_BROKER_CPUS:-0}"}
 
   syncer:
-    <<: *part
+    <<: *supervised
     build:
       <<: *broker-image
       target: syncer
       args: *torch
-    command: [--log-file, "/results/${DILOCO_RUN:-run}/logs/syncer.jsonl", syncer, --stop-redis]
+    command: [supervise, --log-file, "/results/${DILOCO_RUN:-run}/logs/syncer.jsonl", syncer, --stop-redis]
     stop_grace_period: 10m # time to save the model
     networks: [default, store]
     environment:
@@ -169,6 +177,7 @@ services:
       DILOCO_KEY: /keys/syncer/key
       DILOCO_INIT:
       DILOCO_KEEP_GB:
+      DILOCO_SERVE_FINISHED:
       DILOCO_STORAGE:
       AWS_ACCESS_KEY_ID:
       AWS_SECRET_ACCESS_KEY:
@@ -178,24 +187,26 @@ services:
       DILOCO_REDIS: redis://redis:6379/0?password_file=/keys/redis-client/password
       DILOCO_DIRECTORY: /results/${DILOCO_RUN:-run}
     volumes:
+      - failures:/failures
       - keys-syncer:/keys/syncer:ro
       - keys-redis-client:/keys/redis-client:ro
       - ${DILOCO_RESULTS:-results}:/results
     depends_on:
       broker: {condition: service_healthy}
-      redis: {condition: service_healthy}
+      # Wait for Redis, whose data can reveal outdated storage. If it fails, train without it.
+      redis: {condition: service_healthy, required: false}
     healthcheck: *needed
     deploy:
       resources:
-        limits: {memory: "${DILOCO_SYNCER_MEMORY:-4g}", cpus: "${DILOCO_SYNCER_CPUS:-0}"}
+        limits: {memory: "${DILOCO_SYNCER_MEMORY:-0}", cpus: "${DILOCO_SYNCER_CPUS:-0}"}
 
   learner:
-    <<: *part
+    <<: *supervised
     build:
       <<: *broker-image
       target: learner
       args: *torch
-    command: [learner]
+    command: [supervise, learner]
     networks: [default]
     environment:
       <<: *client
@@ -208,6 +219,7 @@ services:
       DILOCO_SAVE_MODEL: "false" # the syncer saves it in the same volume
       DILOCO_ORPHAN_TIMEOUT_SECONDS:
     volumes:
+      - failures:/failures
       - keys-learner:/keys/learner:ro
       - ${DILOCO_RESULTS:-results}:/results
     depends_on:
@@ -217,15 +229,15 @@ services:
     deploy:
       replicas: ${DILOCO_LEARNERS:-2}
       resources:
-        limits: {memory: "${DILOCO_LEARNER_MEMORY:-4g}", cpus: "${DILOCO_LEARNER_CPUS:-0}"}
+        limits: {memory: "${DILOCO_LEARNER_MEMORY:-0}", cpus: "${DILOCO_LEARNER_CPUS:-0}"}
 
   evaluator:
-    <<: *part
+    <<: *supervised
     build:
       <<: *broker-image
       target: learner
       args: *torch
-    command: [--log-file, "/results/${DILOCO_RUN:-run}/logs/evaluator.jsonl", evaluator, --report]
+    command: [supervise, --log-file, "/results/${DILOCO_RUN:-run}/logs/evaluator.jsonl", evaluator, --report]
     networks: [default]
     environment:
       <<: *client
@@ -233,6 +245,7 @@ services:
       DILOCO_DIRECTORY: /results/${DILOCO_RUN:-run}
       DILOCO_EVAL_EVERY:
     volumes:
+      - failures:/failures
       - keys-observer:/keys/observer:ro
       - ${DILOCO_RESULTS:-results}:/results
     depends_on:
@@ -241,17 +254,17 @@ services:
     healthcheck: *round-trip
     deploy:
       resources:
-        limits: {memory: "${DILOCO_EVALUATOR_MEMORY:-4g}", cpus: "${DILOCO_EVALUATOR_CPUS:-0}"}
+        limits: {memory: "${DILOCO_EVALUATOR_MEMORY:-0}", cpus: "${DILOCO_EVALUATOR_CPUS:-0}"}
 
   # Writes its URL with a random token to /tmp/*.url, unless DILOCO_DASHBOARD_TOKEN is set.
   # The port is below those that `diloco up` uses, because a busy port would make `docker compose up` fail.
   dashboard:
-    <<: *part
+    <<: *supervised
     build:
       <<: *broker-image
       target: syncer
       args: *torch
-    command: [dashboard, "/results/${DILOCO_RUN:-run}", --host, 0.0.0.0, --exit-when-finished]
+    command: [supervise, dashboard, "/results/${DILOCO_RUN:-run}", --host, 0.0.0.0, --exit-when-finished]
     networks: [dashboard, store]
     ports: ["127.0.0.1:${DILOCO_DASHBOARD_PORT:-8540}:${DILOCO_DASHBOARD_PORT:-8540}"]
     environment:
@@ -259,6 +272,7 @@ services:
       DILOCO_DASHBOARD_TOKEN:
       DILOCO_REDIS: redis://redis:6379/0?password_file=/keys/redis-client/password
     volumes:
+      - failures:/failures
       - keys-redis-client:/keys/redis-client:ro
       - ${DILOCO_RESULTS:-results}:/results:ro
     depends_on:
@@ -282,6 +296,7 @@ networks:
 volumes:
   results: {}
   redis: {}
+  failures: {}
   keys-broker: {}
   keys-syncer: {}
   keys-learner: {}

@@ -35,7 +35,8 @@ def run_learner_command(command: Sequence[str], environment: Mapping[str, str]) 
             child.send_signal(number)
 
     handle_stop_signals(forward)
-    with TemporaryDirectory(prefix="diloco-outcomes-") as folder:
+    with TemporaryDirectory(prefix="diloco-outcomes-") as own_folder:
+        folder = os.environ.get(outcome.VARIABLE, own_folder)  # a container's supervisor reads the outcomes too
         variables = {**os.environ, **environment, outcome.VARIABLE: folder}
         # Use a new session, so that a signal to the whole process group does not reach the child twice.
         child = subprocess.Popen(reaper.wrap(command), env=variables, start_new_session=True)

@@ -232,8 +232,9 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
             steps, epochs = setup.settings.steps, setup.settings.epochs
             length = f"--epochs above {epochs:g}" if epochs else f"--steps above {steps}"
             raise SettingError(
-                f"{folder.name} has finished its {done} steps; to continue it, raise {length}, or view its results "
-                f"with `diloco report {folder.name}`"
+                f"{folder.name} has finished its {done} steps, and its model is {folder.name}/{folder.model.name}; to "
+                f"train a new model, choose another run name; to continue this one, raise {length}; or view its "
+                f"results with `diloco report {folder.name}`"
             )
         if setup.task is None:
             config = replace(config, evaluator=False)
@@ -295,7 +296,11 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
     else:
         if is_new:
             check_run_name(replace(before, storage=storage), key.run if key else given.get("run", ""))
-        setup = continued_setup(f"--storage {storage}" if is_new else folder.name, before, given)
+        try:
+            setup = continued_setup(f"--storage {storage}" if is_new else folder.name, before, given)
+        except SettingError as error:
+            result = f"This run has finished, and its model is {folder.model}. " if folder.is_finished() else ""
+            raise SettingError(f"{error}. {result}To train a new model, choose a different --run") from None
         if key is not None and key.run != setup.settings.run:
             raise SettingError(
                 f"{folder.name} holds run {setup.settings.run}, but the key is for run {key.run}; use a different "

@@ -62,6 +62,7 @@ def syncer(prepared: Prepared, redis: str) -> Program:
     options += ["--learners", str(config.learners), "--memory-gb", str(config.memory_gb)]
     options += ["--keep-gb", str(config.keep_gb), *_options(init=config.init, metrics_address=config.metrics_address)]
     options += _options(wait_for=config.wait_for)
+    options.append("--serve-finished")  # after a restart; `diloco up` itself refuses a finished run
     if config.tensorboard:
         options.append("--tensorboard")
     if config.share_data:

@@ -1,4 +1,4 @@
-"""Decides what happens after a process of `diloco up` exits. This module does no I/O and reads no clock."""
+"""Decides what happens after a process of `diloco up` or Compose exits. It does no I/O and reads no clock."""
 
 from __future__ import annotations
 

@@ -342,7 +342,7 @@ class Session:
         self.name, self.incarnation, self.run = link.me.name, link.me.incarnation, link.me.run
         self.settings: RunSettings = joined.settings
         self.task: TaskSettings | None = joined.task
-        outcome.record(outcome.UNFINISHED)
+        outcome.record_join()
         self._link = link
         self._lockstep = lockstep or Lockstep(link.mailbox)
         self._sigterm = sigterm or SigtermHandler()
@@ -538,7 +538,8 @@ class Session:
         """End the run for all learners, for example to stop early, and load the final global weights.
 
         Requires a key that was created with `--may-stop` or, on a broker without keys, DILOCO_MAY_STOP=1. `diloco up`
-        grants this permission to its first learner.
+        grants this permission to its first learner. Compose, Helm and Slurm grant it to all learners that they start
+        with their hub, and the first call ends the run.
 
         Returns:
             True if the model holds the final weights. False if this learner lacks the permission or was preempted; call

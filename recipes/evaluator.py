@@ -22,6 +22,7 @@ from ..common.config import LearnerConfig, RunSettings, check_bounds
 from ..common.errors import SettingError
 from ..common.files import write_json
 from ..common.log import get_logger
+from ..common.process import outcome
 from ..common.process.signals import stop_exit_code
 from ..common.run.folder import REPORTED_PART, STATE, TENSORS, Part, RunFolder
 from ..common.run.metrics import perplexity
@@ -77,6 +78,7 @@ def main(
             key=config.key,
             join_timeout_seconds=config.join_timeout_seconds,
         ) as observer:
+            outcome.record_join()
             follow(observer, evaluator, eval_every_seconds)
         on_finished()
     except OSError as error:

@@ -81,4 +81,6 @@ def _serve(config: SyncerConfig, exporters: Exporters, stopping: threading.Event
             log.warning("redis_not_stopped", reason=str(error))
         else:
             log.info("redis_stopped", redis=redact_url(config.redis))
+    if syncer.rerun_error is not None:
+        raise syncer.rerun_error
     return syncer.finished or syncer.startup.run_has_finished

@@ -7,7 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
-from ..common.config import SyncerConfig
+from ..common.config import OUT_OF_TIME, SyncerConfig
 from ..common.errors import SettingError
 from ..common.files import write_text
 from .model.global_model import GlobalModel
@@ -95,6 +95,22 @@ def summarize(core: SyncerCore, transport: Transport, telemetry: Telemetry) -> d
         "messages_dropped": transport.dropped,
         **transport.traffic(),
     }
+
+
+def describe_finished_run(config: SyncerConfig, core: SyncerCore) -> str:
+    """Return a message that says where a finished run's model is, and how to train again."""
+    model = f"in {config.storage}" if config.storage else config.directory.parent / "model.safetensors"
+    if core.wal.durable.ended_early == OUT_OF_TIME:
+        limit = "--max-time"
+    elif config.settings.epochs:
+        limit = f"--epochs above {config.settings.epochs:g}"
+    else:
+        limit = f"--steps above {config.settings.steps}"
+    return (
+        f"run {config.settings.run} has already finished, at step {core.rounds.clock.t}, and its model is {model}. To "
+        "train a new model, choose another run name (DILOCO_RUN, or `run` in Helm). To continue this run, raise "
+        f"{limit}"
+    )
 
 
 def warn_outliers(core: SyncerCore, telemetry: Telemetry) -> None:

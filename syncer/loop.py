@@ -19,12 +19,13 @@ from typing import Any, NamedTuple, cast
 import torch
 from typing_extensions import assert_never
 
-from ..common.config import OUT_OF_TIME, RunSettings, SyncerConfig
+from ..common.config import RunSettings, SyncerConfig
 from ..common.errors import (
     LOST_STORAGE_ADVICE,
     DilocoError,
     MergeFailed,
     SaveFailed,
+    SettingError,
     Superseded,
 )
 from ..common.files import LineTail
@@ -37,7 +38,7 @@ from ..common.run.folder import RunFolder, parse_evaluations
 from ..common.tensors.fragments import Plan
 from ..common.tensors.kernels import load_kernels
 from .data_server import DataServer
-from .final_results import ResultWriter, summarize, warn_outliers
+from .final_results import ResultWriter, describe_finished_run, summarize, warn_outliers
 from .model import spill
 from .model.global_model import GlobalModel, MergeResult
 from .outdated_storage import StoredRun
@@ -107,6 +108,8 @@ class Syncer:
         self.core: SyncerCore | None = None
         """The protocol logic that merges deltas and answers learners; None until the run has a model."""
         self.startup = Startup(config, self.checkpoints, transport, self.telemetry, lambda: self._stop_requested)
+        self.rerun_error: SettingError | None = None
+        """Set if `run` has returned at once, because an earlier hub has finished the run."""
         self._lease: Lease
         self._stop_requested = self._dismisses_learners = False
         self._log_writer: LogWriter
@@ -135,13 +138,17 @@ class Syncer:
 
     def _lead(self, log: Log) -> None:
         core = self.core = self._build_core(log)
-        if core is not None:
+        if core is not None and self.rerun_error is not None:
+            self._announce_exit(core)
+            core.update_status(self.clock.now(), time.monotonic(), has_exited=True)
+            self._publish_status(core.leader)
+            self._close_writer()
+        elif core is not None:
             self._serve(core, log)
         if self._error is not None:
             raise self._error
 
     def _serve(self, core: SyncerCore, log: Log) -> None:
-        core.end_of_run.serves_until_stopped = self._results_are_saved and core.is_finished
         self.transport.on_malformed = lambda topic, error: core.undecodable(topic, error, self.clock.now())
         self._log_reader = LogReader(log, self.transport.wake)
         with closing(LogWriter(log, self.transport.wake)) as self._log_writer, closing(self._results):
@@ -243,13 +250,22 @@ class Syncer:
         core.update_status(self.clock.now(), time.monotonic())
         self._announce_start(leader, resumed=True, step=core.rounds.clock.t)
         if core.is_finished:
-            limit = "--max-time" if core.wal.durable.ended_early == OUT_OF_TIME else "--steps"
-            message = (
-                f"run {settings.run} has already finished its {core.rounds.clock.t} steps, and learners that join get "
-                f"its final model; raise {limit} to continue it, or use a different --run to start a new one"
-            )
-            telemetry.event("already_finished", message=message)
+            self._handle_finished_run(core)
         return core
+
+    def _handle_finished_run(self, core: SyncerCore) -> None:
+        """Decide who gets the final model of a run that had finished before this syncer took over."""
+        config = self.config
+        message = describe_finished_run(config, core)
+        self.telemetry.event("already_finished", message=message)
+        if self._results_are_saved or config.serve_finished:  # this hub has seen the run end, or the user insists
+            core.end_of_run.serves_until_stopped = self._results_are_saved
+        elif self.startup.follows_clean_finish and not config.keep_serving:
+            self.rerun_error = SettingError(message)
+        else:
+            # After a crash, the results may be unsaved, and the run's own learners may still wait for the model.
+            core.admission.rerun_refusal = message
+            core.end_of_run.serves_until_stopped = config.keep_serving
 
     def _announce_start(self, leader: Leader, *, resumed: bool, step: int) -> None:
         config, telemetry = self.config, self.telemetry
@@ -428,7 +444,8 @@ class Syncer:
 
     def _update_results(self, core: SyncerCore) -> None:
         """Write a finished run's results without waiting for its learners, whose scripts may hang."""
-        if not self.finished or core.end_of_run.serves_until_stopped:
+        are_saved = self._results_are_saved and core.end_of_run.serves_until_stopped
+        if not self.finished or are_saved:
             return
         if self._results.is_busy:
             return
@@ -520,6 +537,10 @@ class Syncer:
             self.telemetry.warn("checkpoint_slow", seconds=round(time.monotonic() - began))
         return self.writer.healthy
 
+    def _announce_exit(self, core: SyncerCore) -> None:
+        """Send a finished run's last heartbeat. The broker replays it to newcomers, who must not wait for this run."""
+        self.transport.send(replace(core.heartbeat(self.clock.now()), state="stopping"), Plane.CONTROL)
+
     def _save_end(self, core: SyncerCore) -> None:
         """Write the final checkpoint, the model and the summary. Raises SaveFailed if any of them fails."""
         telemetry, outage = self.telemetry, self._flush_log(core)
@@ -541,8 +562,8 @@ class Syncer:
         if error := self._results.take_error():
             telemetry.warn("export_failed", error=error)
             saved = False
-        if self.finished:  # the broker replays the last heartbeat to newcomers, who must not wait for this run
-            self.transport.send(replace(core.heartbeat(self.clock.now()), state="stopping"), Plane.CONTROL)
+        if self.finished:
+            self._announce_exit(core)
         warn_outliers(core, telemetry)
         cause = {"error": str(self._error)} if self._error else {}
         telemetry.event("syncer_stopped", state="finished" if self.finished else "stopped", saved=saved, **cause)

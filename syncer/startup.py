@@ -79,6 +79,12 @@ class Startup:
                 self._report(error)
         return False
 
+    @property
+    def follows_clean_finish(self) -> bool:
+        """Whether the previous leader finished the run, saved its results and exited. Valid after `take_over`."""
+        record = self._watch.record
+        return record is not None and record.state == "finished"
+
     def restore(self) -> Restored | None:
         """Read the newest checkpoint, waiting for the storage if necessary. Returns None for a new run."""
         while True:

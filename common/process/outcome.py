@@ -21,6 +21,8 @@ VARIABLE = "DECOUPLED_DILOCO_OUTCOMES"
 """The environment variable that names the folder for outcome files. If it is unset, nothing is recorded."""
 _OUTPUTS = "outputs"
 """The file in that folder that lists the directories to which the command's Trainer saves."""
+_JOINED = "joined"
+"""The file in that folder that exists once a process has joined the run, however its session ends."""
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -54,6 +56,19 @@ def record(outcome: Outcome) -> None:
             write_text(Path(folder) / str(os.getpid()), json.dumps(outcome))
 
 
+def record_join() -> None:
+    """Tell the launcher that this process has joined a run, which it has yet to finish."""
+    record(UNFINISHED)
+    if folder := os.environ.get(VARIABLE):
+        with suppress(OSError):
+            (Path(folder) / _JOINED).touch()
+
+
+def has_joined(folder: Path) -> bool:
+    """Return whether any process has recorded a join in `folder`."""
+    return (folder / _JOINED).exists()
+
+
 def records_errors(function: Callable[P, R]) -> Callable[P, R]:
     """Decorator that records each DilocoError that `function` raises."""
 
@@ -71,7 +86,7 @@ def records_errors(function: Callable[P, R]) -> Callable[P, R]:
 def recorded(folder: Path) -> list[Outcome]:
     """Return the outcomes in `folder`, newest first."""
     with suppress(FileNotFoundError):  # a full disk may have prevented the folder's creation
-        files = [path for path in folder.iterdir() if not path.name.startswith((WRITING, _OUTPUTS))]
+        files = [path for path in folder.iterdir() if not path.name.startswith((WRITING, _OUTPUTS, _JOINED))]
         files.sort(key=lambda path: path.stat().st_mtime_ns, reverse=True)
         return [Outcome(*json.loads(path.read_bytes())) for path in files]
     return []

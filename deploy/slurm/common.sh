@@ -55,19 +55,26 @@ hub_address() { echo "${given_broker:-$(cat "$folder/address" 2>/dev/null)}"; }
 hub_has_moved() { [[ $(hub_address) == tcp://* && $(hub_address) != "$DILOCO_BROKER" ]]; }
 run_has_finished() { [[ -z $given_broker ]] && grep -qs '"state": "finished"' "$folder/summary.json"; }
 
+# Unlike the hub's learner.key, which is handed to other machines, this key may end the run by early stopping.
+own_key=$folder/slurm.key
+ensure_own_key() {
+  [[ $DILOCO_KEY != "$own_key" || -e $own_key ]] ||
+    diloco keys new --role learner --run "$run" --name slurm --may-stop --dir "$folder/keys" --out "$own_key" >/dev/null
+}
+
 # Sets DILOCO_BROKER once the hub answers there; the address file alone may be left over from an earlier hub job.
 wait_for_hub() {
   local deadline=$((SECONDS + ${HUB_WAIT_SECONDS:-600})) problem reported=
   while true; do
     if run_has_finished; then
-      say "run $run has finished"
+      say "run $run has finished, and its model is in $folder; to train a new model, choose another run name"
       exit 0
     fi
     exit_if_signalled
     DILOCO_BROKER=$(hub_address)
     problem="$folder/address does not exist yet"
     if [[ -n $DILOCO_BROKER ]]; then
-      problem=$(diloco doctor --quick --require-run 2>&1) && return
+      problem=$(ensure_own_key 2>&1 && diloco doctor --quick --require-run 2>&1) && return
       # A rejected key. At an outdated address from the run's folder, that may be a different run's hub.
       [[ $? == 2 && -n $given_broker ]] && fail 2 "$problem"
     fi
@@ -84,6 +91,10 @@ wait_for_hub() {
 # Runs the calling script's function `start_learner` until the run has finished. Restarts keep the allocation.
 train() {
   local failures=0 started code
+  if [[ -z $given_broker && -z ${DILOCO_KEY:-} ]]; then
+    DILOCO_KEY=$own_key
+    DILOCO_NAME=${DILOCO_NAME:-slurm}
+  fi
   export DILOCO_BROKER DILOCO_RUN=$run DILOCO_KEY=${DILOCO_KEY:-$folder/learner.key}
   local array=${ARRAY_NAME:-${job%_*}} task=${SLURM_ARRAY_TASK_ID:+-$SLURM_ARRAY_TASK_ID}
   export DILOCO_NAME=${DILOCO_NAME:-remote}-$array$task # must begin with the key's name

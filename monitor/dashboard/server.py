@@ -12,7 +12,8 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
-from tempfile import NamedTemporaryFile
+from pathlib import Path
+from tempfile import NamedTemporaryFile, gettempdir
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -134,7 +135,11 @@ def serve(
         if generated:
             url += f"?token={generated}"
         if generated and not sys.stdout.isatty():  # the output goes to a log, which must not contain the token
-            file = stack.enter_context(NamedTemporaryFile("w", 1, prefix="diloco-dashboard-", suffix=".url"))
+            prefix = f"diloco-dashboard-{port}-"
+            for stale in Path(gettempdir()).glob(f"{prefix}*.url"):  # left by a predecessor that was killed
+                with suppress(OSError):
+                    stale.unlink()
+            file = stack.enter_context(NamedTemporaryFile("w", 1, prefix=prefix, suffix=".url"))
             file.write(f"{url}\n")
             url = f"its URL, which includes the token, is in the file {file.name}"
         echo(f"dashboard of {source.run}: {url}")

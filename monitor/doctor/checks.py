@@ -86,6 +86,10 @@ def check_run(runs: Mapping[str, SyncerHeartbeat | Version], wanted: str, *, req
         return Check("run", "skip", f"the heartbeats of {name} use a different protocol", {"run": name})
     progress = f" at step {heartbeat.t} of {heartbeat.steps}" if heartbeat.versions else ""
     metrics = {"run": name, "state": heartbeat.state, "step": heartbeat.t, "steps": heartbeat.steps}
+    if required and heartbeat.state == "stopping":  # the broker repeats this heartbeat after the syncer has exited
+        return Check(
+            "run", "fail", f"the syncer of {name} has stopped{progress}", metrics, exit_code=PeerLost.exit_code
+        )
     return Check("run", "ok", f"{name} is {heartbeat.state}{progress}", metrics)
 
 

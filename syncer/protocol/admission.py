@@ -68,6 +68,8 @@ class Admission:
         self._leader, self._config, self._actions = leader, leader.config, leader.actions
         self._plan, self._rounds = plan, rounds
         self.gate = StartGate(leader.config, leader.actions)
+        self.rerun_refusal = ""
+        """If the run had finished before its hub started, the error for learners that did not take part in it."""
 
     def hello(self, hello: Hello, now: float, *, finished: bool) -> Reply:
         """Answer a join request. An admitted learner becomes a member, unless it must wait for others to start."""
@@ -110,6 +112,8 @@ class Admission:
         members = self._rounds.members
         if difference := adapter_difference(self._config.task, hello) or model_difference(self._plan.layout, hello):
             return Reply("refused", difference)
+        if self.rerun_refusal and hello.role == "learner" and members.get(hello.who) is None:
+            return Reply("refused", self.rerun_refusal)
         if finished:
             return Reply("finished") if hello.role == "observer" else _admit(hello, members, now, "finished")
         if not hello.bulk_connected:

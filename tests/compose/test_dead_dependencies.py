@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ def dead(service: str, place: Path) -> str:
     return str(file)
 
 
-@pytest.mark.parametrize("service", ["keys", "redis", "broker", "syncer"])
+@pytest.mark.parametrize("service", ["keys", "broker", "syncer"])
 def test_up_ends_with_an_error_that_names_who_is_dead(service: str, place: Path) -> None:
     with Project(files=[FILE, dead(service, place)]) as project:
         done = project.compose("up", "--no-build", check=False, seconds=240)
@@ -27,6 +28,13 @@ def test_up_ends_with_an_error_that_names_who_is_dead(service: str, place: Path)
         assert project.containers("learner") == [] or not any(
             row["State"]["Running"] for row in project.containers("learner")
         )
+
+
+def test_a_run_trains_without_redis(place: Path) -> None:
+    with Project(files=[FILE, dead("redis", place)], steps="48", learners="1") as project:
+        project.compose("up", "--no-build", "learner", seconds=240)
+        project.compose("stop")
+        assert json.loads(project.result("summary.json"))["state"] == "finished"
 
 
 def test_a_wrong_setting_ends_up_with_an_error_that_names_its_variable() -> None:

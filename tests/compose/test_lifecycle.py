@@ -75,8 +75,8 @@ def test_only_the_broker_and_the_dashboard_are_reachable_and_nobody_may_more_tha
             assert host["ReadonlyRootfs"], service
             assert host["CapDrop"] == ["ALL"], service
             assert "no-new-privileges:true" in host["SecurityOpt"], service
-            assert host["RestartPolicy"]["Name"] == "on-failure", service
-            assert host["Memory"] > 0 or service == "keys", service
+            assert host["RestartPolicy"]["Name"] == "on-failure" or service == "keys", service
+            assert (host["Memory"] > 0) == (service in ("redis", "broker", "dashboard")), service
             published = sorted(int(port["HostPort"]) for ports in host["PortBindings"].values() for port in ports)
             assert published == {"broker": [project.port], "dashboard": [project.dashboard_port]}.get(service, [])
 
@@ -133,14 +133,9 @@ def test_two_more_learners_join_in_mid_run_and_leave_again(project: Project) -> 
 @pytest.mark.parametrize("service", ["learner", "broker", "redis"])
 def test_a_process_that_crashes_comes_back_and_training_continues(project: Project, service: str) -> None:
     before = project.wait_for_merges()
-    victim = project.containers(service)[0]
-    project.kill(victim["Id"])
-
-    def again() -> bool:
-        (row,) = (row for row in project.containers(service) if row["Id"] == victim["Id"])
-        return bool(row["RestartCount"] > victim["RestartCount"] and row["State"]["Running"])
-
-    wait_for(again, f"{service} is started again", START_SECONDS)
+    restarts = project.restarts(service)
+    project.kill(project.containers(service)[0]["Id"])
+    wait_for(lambda: project.restarts(service) > restarts, f"{service} is started again", START_SECONDS)
     wait_for(lambda: len(project.learners()) == 2, "both learners are here", START_SECONDS)
     after = project.wait_for_merges()
     assert all(new > old for new, old in zip(after, before, strict=True)), "versions go on, never back"
@@ -217,19 +212,14 @@ def test_learners_of_another_project_join_through_this_machine_s_address(project
 def test_an_endless_message_ends_the_broker_at_its_memory_limit_and_all_continue(project: Project, place: Path) -> None:
     before = project.wait_for_merges()
     key = key_of(project, "mallory", place)
-    (broker,) = project.containers("broker")
+    restarts = project.restarts("broker")
     part = bytes(2**20)
     there = cast("KeyedRun", SimpleNamespace(address=Address("127.0.0.1", project.port)))
     with Insider(there, key) as mallory:
         for _ in range(512):  # twice the limit; libzmq keeps the parts of a message until the last one is there
             mallory.up[Plane.BULK].send(part, zmq.SNDMORE, copy=False)
         mallory.up[Plane.BULK].send(b"")  # the first byte of it leaves only now
-
-        def again() -> bool:
-            (row,) = project.containers("broker")
-            return bool(row["RestartCount"] > broker["RestartCount"] and row["State"]["Running"])
-
-        wait_for(again, "the broker is killed and starts again", START_SECONDS)
+        wait_for(lambda: project.restarts("broker") > restarts, "the broker is killed and starts again", START_SECONDS)
         project.compose("run", "--rm", "-T", "keys", "revoke", "--role", "learner", "--name", "mallory")
     wait_for(lambda: len(project.learners()) == 2, "both learners are here", START_SECONDS)
     after = project.wait_for_merges()
@@ -250,8 +240,7 @@ def test_what_is_stopped_is_saved_and_continues_at_the_same_version_after_down_a
     hidden = secrets_of(project)
     project.compose("stop")
     for row in project.containers():
-        code = 0 if row["Config"]["Labels"]["com.docker.compose.service"] in ("keys", "redis") else 143
-        assert (row["State"]["Status"], row["State"]["ExitCode"]) == ("exited", code), (row["Name"], row["State"])
+        assert (row["State"]["Status"], row["State"]["ExitCode"]) == ("exited", 0), (row["Name"], row["State"])
     summary = json.loads(project.result("summary.json"))
     assert summary["state"] == "stopped"
     events = [json.loads(line) for line in project.result("logs/syncer.jsonl").splitlines()]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -53,6 +54,19 @@ def test_one_install_trains_to_the_end_and_the_model_outlives_the_release(namesp
     assert run.state()["step"] == "300"
     run.upgrade("learner.replicas=3")  # a completed Job must not make later upgrades fail
     assert namespace.get("secret", "text-keys")["data"] == keys
+
+
+def test_early_stopping_ends_the_run_and_a_changed_script_is_refused(namespace: Namespace) -> None:
+    run = namespace.install("early", learner=namespace.script(ROOT / "tests/support/stopping_learner.py", "python"))
+    assert run.wait_for_job() == "Complete"
+    assert run.terminations() == [(0, ""), (0, "")]
+    logs = namespace.kubectl("logs", "--selector=app.kubernetes.io/component=learner")
+    first, second = re.findall(r"weights=\S+", logs)
+    assert first == second
+
+    run.upgrade("learner.command={python,/scripts/stopping_learner.py,--lr=0.1}", "learner.replicas=1")
+    assert run.wait_for_job() == "PodFailurePolicy"
+    assert_mentions(dict(run.terminations())[2], "already finished", "/storage/early")
 
 
 def test_an_upgrade_starts_a_new_run_from_a_checkpoint(namespace: Namespace) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.slurm, pytest.mark.timeout(900)]
 
 BUILT_IN = [*MODEL, *SCHEDULE, "--data", TEXT, "--no-evaluator"]
 DELIVERED = "last_deltas_delivered"
-STARTED = "starting remote-"
+STARTED = "starting slurm-"
 """Printed with the name of the learner each time that a job starts it."""
 
 
@@ -32,7 +33,7 @@ def events(cwd: Path, kind: str) -> list[dict[str, Any]]:
 
 def wait_for_merges(cwd: Path, *learners: Job) -> None:
     """Wait for a new merge with a delta of each of `learners`."""
-    names, before = {f"remote-{job.id.replace('_', '-')}" for job in learners}, len(events(cwd, "merged"))
+    names, before = {f"slurm-{job.id.replace('_', '-')}" for job in learners}, len(events(cwd, "merged"))
 
     def merged() -> set[str]:
         return {name for row in events(cwd, "merged")[before:] for name in row["learners"].split(",")}
@@ -160,7 +161,7 @@ def test_failing_jobs_end_instead_of_restarting_forever(slurm: Cluster, tmp_path
     assert rejected.wait() == ("FAILED", 2, 0)
     assert rejected.output.count(STARTED) == 1
     assert crashing.wait() == ("FAILED", 1, 0)
-    assert crashing.output.count("crash of remote-spot-1\n") == 3
+    assert crashing.output.count("crash of slurm-spot-1\n") == 3
     assert without_hub.wait() == ("FAILED", 3, 0)
 
     new_key(tmp_path / "keys", role="learner", run="it", name="remote").save(tmp_path / "wrong.key")
@@ -195,3 +196,17 @@ def test_a_preempted_hub_is_requeued_and_a_cancelled_one_is_not(slurm: Cluster, 
     eventually(lambda: preempted.field("Restarts") == "1", "the hub is requeued")
     state, _, requeues = cancelled.wait()
     assert (state, requeues) == ("CANCELLED", 0)
+
+
+def test_early_stopping_ends_the_run_and_a_second_hub_is_refused(slurm: Cluster, tmp_path: Path) -> None:
+    script = Path(__file__).parents[1] / "support" / "stopping_learner.py"
+    hub = slurm.submit(tmp_path, "hub.sbatch it --wait-for 2")
+    array = slurm.submit(tmp_path, "learners.sbatch it -- python", str(script))
+    learners = [array.task(1), array.task(2)]
+    assert [job.wait() for job in (*learners, hub)] == [("COMPLETED", 0, 0)] * 3
+    first, second = re.findall(r"weights=\S+", "".join(job.output for job in learners))
+    assert first == second
+
+    again = slurm.submit(tmp_path, "hub.sbatch it")
+    assert again.wait() == ("FAILED", 2, 0)
+    assert_mentions(again.output, "model.safetensors", "another run name")

@@ -134,6 +134,10 @@ class Project:
         found: list[dict[str, Any]] = json.loads(run("docker", "inspect", *ids)) if ids else []
         return sorted(found, key=lambda row: str(row["Name"]))
 
+    def restarts(self, service: str) -> int:
+        """Return how often the service's processes have been restarted inside their containers."""
+        return self.compose("logs", service).stdout.count("; restarting in ")
+
     def state(self, service: str) -> dict[str, Any]:
         (row,) = self.containers(service)
         state: dict[str, Any] = row["State"]

@@ -151,3 +151,22 @@ def test_a_syncer_that_keeps_serving_completes_late_learners_and_exports_to_a_pi
     syncer.signal(signal.SIGTERM)
     assert syncer.wait(SECONDS) == 0
     assert folder.summary()["state"] == "finished"
+
+
+@pytest.mark.slow
+def test_a_new_hub_refuses_to_repeat_a_finished_run(site: Site) -> None:
+    key = site.key("learner", "site")
+    first = site.syncer(steps=8)
+    assert site.learner("site-1", "--key", key).wait(SECONDS) == 0
+    assert first.wait(SECONDS) == 0
+    model = RunFolder(site.place / "runs" / "it").model
+
+    for options in ((), ("--inner-lr", "0.123")):
+        again = site.syncer(*options, steps=8)
+        assert again.wait(SECONDS) == 2
+        assert str(model) in again.output.splitlines()[-1]
+
+    site.syncer("--keep-serving", steps=8)
+    late = site.learner("site-2", "--key", key)
+    assert late.wait(SECONDS) == 2
+    assert "DILOCO_RUN" in late.output.splitlines()[-1]

@@ -72,7 +72,7 @@ periodSeconds: 15
 timeoutSeconds: 15
 {{- end }}
 
-{{/* The volume with one role's key. Takes (list $ ROLE). */}}
+{{/* The volume with the Secret's entry NAME.key. Takes (list $ NAME). */}}
 {{- define "diloco.keyVolume" -}}
 name: key
 secret:

@@ -48,6 +48,8 @@ template:
             value: {{ include "diloco.address" . }}
           {{- if .Values.keys.enabled }}
           - {name: DILOCO_KEY, value: /keys/key}
+          {{- else if .Values.hub.enabled }}
+          - {name: DILOCO_MAY_STOP, value: "1"}
           {{- end }}
           {{- with .Values.run }}
           - {name: DILOCO_RUN, value: {{ quote . }}}
@@ -76,7 +78,7 @@ template:
       - {name: tmp, emptyDir: {}}
       - {name: shm, emptyDir: {medium: Memory}} # NCCL and data loaders need more than the default 64 MiB
       {{- if .Values.keys.enabled }}
-      - {{- include "diloco.keyVolume" (list . "learner") | nindent 8 }}
+      - {{- include "diloco.keyVolume" (list . (ternary "owner" "learner" .Values.hub.enabled)) | nindent 8 }}
       {{- end }}
       {{- range $learner.volumes }}
       - {{ toJson . }}

@@ -73,6 +73,9 @@ spec:
               value: {{ include "diloco.address" . }}
             - name: DILOCO_STORAGE
               value: {{ .Values.storage.url | default (print "/storage/" (include "diloco.run" .)) | quote }}
+            # Restarts the syncer when the training changes. If the run has finished, it then refuses the new learners.
+            - name: LEARNER_CHECKSUM
+              value: {{ pick .Values.learner "command" "image" "env" "envFrom" "volumes" | toJson | sha256sum | quote }}
             {{- include "diloco.redisVariables" . | nindent 12 }}
           resources: {{ toJson $syncer.resources }}
           # No liveness probe: a syncer is also silent while it recovers a large model, or while the broker is down.

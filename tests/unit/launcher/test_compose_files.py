@@ -7,6 +7,7 @@ from pathlib import Path
 
 import tomli
 from decoupled_diloco.common.config import DERIVED, LAB_ONLY, LearnerConfig, RunSettings, TaskSettings, variable
+from decoupled_diloco.launcher.container import STOP_SECONDS
 
 ROOT = Path(__file__).parents[3]
 COMPOSE = ROOT / "compose"
@@ -46,7 +47,7 @@ def test_every_setting_of_a_run_reaches_the_syncer() -> None:
 
 def test_the_stop_grace_period_exceeds_the_notice() -> None:
     periods = [int(s) for file in FILES for s in re.findall(r"stop_grace_period: (\d+)s", file.read_text("utf-8"))]
-    assert min(periods) > LearnerConfig.notice_seconds
+    assert min(periods) > STOP_SECONDS > LearnerConfig.notice_seconds
 
 
 def from_outside() -> set[str]:
