@@ -75,18 +75,25 @@ _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=fi
 )
 @click.version_option(package_name="decoupled-diloco")
 @click.option("--parent", type=int, hidden=True)
+@click.option("--supervise", is_flag=True, hidden=True)
 @click.option("--log-file", type=PATH, help="Append log events to this file as JSON lines.")
 @click.option("--error-file", type=PATH, help="Also write a fatal error to this file, such as /dev/termination-log.")
 @click.option(
     "--log-level", default="info", show_default=True, help="Minimum log level: debug, info, warning or error."
 )
 @click.pass_context
-def group(context: click.Context, /, parent: int | None, **logging: Any) -> None:
+def group(context: click.Context, /, parent: int | None, *, supervise: bool, **logging: Any) -> None:
     """Train one model across distant, heterogeneous and unreliable machines.
 
     `diloco up` trains a small language model on this machine, and `diloco status` shows its progress. To add a
     machine, pass --via USER@HOST, and run the printed `diloco join` there. Run `diloco COMMAND --help` for details.
     """
+    if supervise:  # the first process of a Compose container, which runs the rest of its command line as a child
+        from ..launcher import container
+
+        arguments = sys.argv[1:]
+        arguments.remove("--supervise")
+        context.exit(container.supervise(arguments))
     if parent is not None:
         from ..common.process.signals import die_with
 
@@ -657,20 +664,6 @@ def report(run: str, redis: str | None, to: Path | None) -> None:
         sys.stdout.buffer.write(render_report(source).encode())
     else:
         show_report(source, to)
-
-
-@group.command(hidden=True, context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True})
-@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-def supervise(arguments: tuple[str, ...]) -> int:
-    """Run a command as the first process of a Compose container.
-
-    The command is restarted by the rules of `diloco up`.
-
-    Example: diloco supervise learner -- python train.py
-    """
-    from ..launcher import container
-
-    return container.supervise(arguments)
 
 
 def main(arguments: list[str] | None = None, program: click.Group = group) -> NoReturn:

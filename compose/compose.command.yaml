@@ -10,7 +10,7 @@ services:
   learner:
     build:
       args: {PACKAGES: "${DILOCO_PACKAGES:-}"}
-    command: supervise learner -- ${DILOCO_COMMAND:?give the command that trains, such as python train.py}
+    command: --supervise learner -- ${DILOCO_COMMAND:?give the command that trains, such as python train.py}
     working_dir: /project
     shm_size: 8g # for data loader workers
     environment:

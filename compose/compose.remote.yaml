@@ -29,7 +29,7 @@ services:
       target: learner
       args:
         TORCH_INDEX: ${DILOCO_TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
-    init: false # `diloco supervise` is the first process; see compose.yaml
+    init: false # `diloco --supervise` is the first process; see compose.yaml
     user: "10001:10001"
     read_only: true
     tmpfs: [/tmp]
@@ -38,7 +38,7 @@ services:
     restart: on-failure:5
     pre_stop: [{command: [touch, /tmp/paused]}]
     stop_grace_period: 35s # longer than --notice-seconds
-    command: [supervise, learner]
+    command: [--supervise, learner]
     environment:
       DILOCO_BROKER: ${DILOCO_BROKER:?give the broker as tcp://HOST:5550}
       DILOCO_KEY: /keys/learner/key

@@ -13,7 +13,7 @@ x-part: &part
     driver: json-file
     options: {max-size: 10m, max-file: "3"}
 
-# `diloco supervise` restarts a crashed process inside its container. Docker's policy brings the container back after a
+# `diloco --supervise` restarts a crashed process inside its container. Docker's policy brings the container back after a
 # reboot, unless it has finished or was paused. launcher/container.py explains how the two work together.
 x-supervised: &supervised
   <<: *part
@@ -141,7 +141,7 @@ services:
   broker:
     <<: *supervised
     build: *broker-image
-    command: [supervise, broker, --host, 0.0.0.0, --port, "5550", --keys, /keys/broker]
+    command: [--supervise, broker, --host, 0.0.0.0, --port, "5550", --keys, /keys/broker]
     networks: [default]
     ports: ["${DILOCO_PORT:-5550}:5550"]
     environment:
@@ -169,7 +169,7 @@ services:
       <<: *broker-image
       target: syncer
       args: *torch
-    command: [supervise, --log-file, "/results/${DILOCO_RUN:-run}/logs/syncer.jsonl", syncer, --stop-redis]
+    command: [--supervise, --log-file, "/results/${DILOCO_RUN:-run}/logs/syncer.jsonl", syncer, --stop-redis]
     stop_grace_period: 10m # time to save the model
     networks: [default, store]
     environment:
@@ -206,7 +206,7 @@ services:
       <<: *broker-image
       target: learner
       args: *torch
-    command: [supervise, learner]
+    command: [--supervise, learner]
     networks: [default]
     environment:
       <<: *client
@@ -237,7 +237,7 @@ services:
       <<: *broker-image
       target: learner
       args: *torch
-    command: [supervise, --log-file, "/results/${DILOCO_RUN:-run}/logs/evaluator.jsonl", evaluator, --report]
+    command: [--supervise, --log-file, "/results/${DILOCO_RUN:-run}/logs/evaluator.jsonl", evaluator, --report]
     networks: [default]
     environment:
       <<: *client
@@ -264,7 +264,7 @@ services:
       <<: *broker-image
       target: syncer
       args: *torch
-    command: [supervise, dashboard, "/results/${DILOCO_RUN:-run}", --host, 0.0.0.0, --exit-when-finished]
+    command: [--supervise, dashboard, "/results/${DILOCO_RUN:-run}", --host, 0.0.0.0, --exit-when-finished]
     networks: [dashboard, store]
     ports: ["127.0.0.1:${DILOCO_DASHBOARD_PORT:-8540}:${DILOCO_DASHBOARD_PORT:-8540}"]
     environment:

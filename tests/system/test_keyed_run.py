@@ -47,8 +47,10 @@ class Site:
         return self.stack.enter_context(process)
 
     def syncer(self, *more: str, steps: int = FOR_EVER) -> Process:
-        key = self.key("syncer", "syncer")
-        return self.start(by_hand.syncer(self.place, self.broker, "--key", key, *more, steps=steps))
+        key = self.place / "syncer.key"
+        if not key.exists():
+            self.key("syncer", "syncer")
+        return self.start(by_hand.syncer(self.place, self.broker, "--key", str(key), *more, steps=steps))
 
     def learner(self, name: str, *more: str) -> Process:
         return self.start(by_hand.learner(self.place, self.broker, name, *more))

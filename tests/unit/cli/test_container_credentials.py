@@ -36,7 +36,7 @@ def test_redis_and_the_syncer_share_a_password(tmp_path: Path) -> None:
 def test_secret_files_are_readable_by_the_owner_only(tmp_path: Path) -> None:
     init(tmp_path, "run")
     secret = [path for path in tmp_path.rglob("*") if path.is_file() and path.suffix != ".json"]
-    assert len(secret) == 8
+    assert len(secret) == 9
     assert [path for path in secret if stat.S_IMODE(path.stat().st_mode) & 0o077] == []
 
 

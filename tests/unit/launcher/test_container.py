@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -74,4 +73,4 @@ def test_the_exit_code_tells_a_pause_from_a_shutdown(tmp_path: Path, is_paused: 
             (tmp_path / "paused").touch()
         supervisor.terminate()
         assert supervisor.wait() == code
-    assert os.listdir(tmp_path / "failures") == []
+    assert not any((tmp_path / "failures").iterdir())
