@@ -299,8 +299,12 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
         try:
             setup = continued_setup(f"--storage {storage}" if is_new else folder.name, before, given)
         except SettingError as error:
-            result = f"This run has finished, and its model is {folder.model}. " if folder.is_finished() else ""
-            raise SettingError(f"{error}. {result}To train a new model, choose a different --run") from None
+            if not folder.is_finished():
+                raise
+            raise SettingError(
+                f"run {before.settings.run} has already finished, and its model is {folder.model}. To train a new "
+                f"model, choose another run name (DILOCO_RUN). It cannot be continued with these settings: {error}"
+            ) from None
         if key is not None and key.run != setup.settings.run:
             raise SettingError(
                 f"{folder.name} holds run {setup.settings.run}, but the key is for run {key.run}; use a different "

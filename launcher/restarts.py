@@ -80,7 +80,7 @@ class Exit:
     ran_seconds: float
     has_joined: bool = False
     error: str = ""
-    """The error message, if it is known. It is only displayed."""
+    """The error message, if it is known. The policy does not use it."""
 
     @property
     def is_failure(self) -> bool:

@@ -47,3 +47,9 @@
 {{- fail "settings.steps can only be raised; to finish the run early, use `diloco stop`" }}
 {{- end }}
 {{- end }}
+{{- if and .Values.hub.enabled .Values.keys.enabled .Values.learner.replicas }}
+{{- $keys := lookup "v1" "Secret" .Release.Namespace (include "diloco.secret" .) | dig "data" dict }}
+{{- if and $keys (not (hasKey $keys "owner.key")) }}
+{{- fail (printf "the Secret %s has no owner.key for the learners; replace it as docs/operate/kubernetes.md describes, or set another run" (include "diloco.secret" .)) }}
+{{- end }}
+{{- end }}
