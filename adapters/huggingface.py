@@ -46,6 +46,8 @@ _TIMINGS = ("_runtime", "_per_second", "_model_preparation_time")
 """Suffixes of evaluation metrics that measure the machine's speed. These metrics are not sent to the run."""
 _SUPERVISED_TRAINERS = ("Trainer", "SFTTrainer", "DPOTrainer", "RewardTrainer")
 """The trainers of transformers and TRL that minimize a fixed loss on fixed data, so their loss should fall."""
+_STATE_KEY = "DilocoProgress"
+"""The entry of `TrainerState.stateful_callbacks` with the run's progress. The state accepts no additional fields."""
 LOSS_STEPS = 10
 """The reported loss is a mean over at most this many steps. The Trainer's default of 500 would hide a bad learner."""
 
@@ -86,6 +88,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._epoch_batches = self._script_accumulation = 0
         self._epochs: RunEpochs | None = None
         """Set if the run assigns the rows. Epochs and intervals then follow the run instead of this learner."""
+        self._last_checkpoint_step = 0
+        self._has_side_checkpoint = False
+        """Whether this learner resumes from its own checkpoint beside the output, instead of the script's choice."""
         self.is_training = False
 
     @outcome.records_errors
@@ -97,10 +102,13 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             trainer.push_to_hub = partial(self._push_model, trainer.push_to_hub)
             trainer._push_from_checkpoint = partial(self._push_checkpoint, trainer._push_from_checkpoint)  # noqa: SLF001
         self._trainer, self.is_training = trainer, True
+        wanted = args[0] if args else kwargs.get("resume_from_checkpoint")
+        checkpoint = self._own_checkpoint(wanted)
+        self._has_side_checkpoint = checkpoint != wanted
         if args:
-            args = (self._own_checkpoint(args[0]), *args[1:])
+            args = (checkpoint, *args[1:])
         elif "resume_from_checkpoint" in kwargs:
-            kwargs["resume_from_checkpoint"] = self._own_checkpoint(kwargs["resume_from_checkpoint"])
+            kwargs["resume_from_checkpoint"] = checkpoint
         try:
             with ExitStack() as cleanup:
                 wrap(cleanup, trainer, "_init_training_state", self._cap_resumed_epoch)
@@ -155,17 +163,22 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "dataset_size": count_rows([train_dataloader]),
             "loss_should_fall": _loss_should_fall(trainer),
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
+            # It may be left over from an earlier job, so only the user's checkpoint can start a run.
+            "share_model": not self._has_side_checkpoint,
         }
         model = with_outside_parameters(trainer.model, trainer.optimizer, trainer)
         training = Training(
             model,
             trainer.optimizer,
-            state.global_step,
+            state.global_step + state.stateful_callbacks.get(_STATE_KEY, {}).get("step_offset", 0),
             options | self._options,
             can_share=can_share_rows(train_dataloader),
         )
         self._training = training
-        self.session, self._resumed_step = training.session, state.global_step
+        self.session = training.session
+        self._continue_numbering(state)
+        self._record_progress(state)
+        self._resumed_step = state.global_step
         self._loss_sum, self._loss_steps = None, 0
         self._batch_index, self._script_accumulation = None, args.gradient_accumulation_steps
         training.cleanup.callback(setattr, args, "gradient_accumulation_steps", self._script_accumulation)
@@ -219,6 +232,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             self._loss_sum, self._loss_steps = None, 0
         self._training.count_batches(len(self._batches))
         self._training.step(sum(map(count_tokens, self._batches)), loss, self._batches)
+        self._record_progress(state)
         control.should_training_stop |= not self._training.active
         if (epochs := self._epochs) is not None and not self.session.preempted:
             state.epoch = epochs.step / epochs.steps_per_epoch
@@ -231,6 +245,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             self._epochs.end_epoch()
         if control.should_training_stop and state.global_step == self._epoch_began_at:  # the data has run out
             self._training.finish(stopped_early=False)
+            self._record_progress(state)
             _request_last_checkpoint(args, state, control)
 
     def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
@@ -242,6 +257,18 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
                 values["eval_objective"] = values.pop("eval_loss")
             if values:
                 self._training.log(values)
+
+    def _record_progress(self, state: TrainerState) -> None:
+        """Store how far the run is ahead of this learner's steps. That stays valid if the script continues alone."""
+        state.stateful_callbacks[_STATE_KEY] = {"step_offset": self._training.script_step - state.global_step}
+
+    def _continue_numbering(self, state: TrainerState) -> None:
+        """In mid-job, count on from the directory's last checkpoint, so that get_last_checkpoint() finds the newest."""
+        if self.session.progress.step > 0 and self._last_checkpoint_step > state.global_step:
+            state.global_step = self._last_checkpoint_step
+            # The Trainer divides its summed losses by the steps since these two.
+            self._trainer._globalstep_last_logged = state.global_step  # noqa: SLF001
+            self._trainer._initial_global_step = state.global_step  # noqa: SLF001
 
     def _request_due_work(
         self, on_step_end: Callable[..., Any], args: Any, state: Any, control: Any, **more: Any
@@ -334,12 +361,13 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         lock.close()  # auto_find_batch_size starts over after running out of memory
         wanted = str(args.output_dir)
         group = learner_group(self._options.get("process_group"))
-        claims = [Claim(wanted)]
+        claims = [(Claim(wanted), 0)]
         if group is None or group.rank() == 0:
-            claims = [OutputDirectory(wanted, copy_number()).claim(lock)]
+            claim = OutputDirectory(wanted, copy_number()).claim(lock)
+            claims = [(claim, _last_checkpoint_step(claim.path))]
         if group is not None:
             distributed.broadcast_object_list(claims, distributed.get_global_rank(group, 0), group)
-        self._output = claims[0]
+        self._output, self._last_checkpoint_step = claims[0]
         if self._output.path != wanted:
             args.output_dir = self._output.path
             if Path(state.best_model_checkpoint or "").parent != Path(args.output_dir):
@@ -459,6 +487,12 @@ def install(trainer: Any, callback: DilocoCallback) -> None:
         trainer.add_callback(callback)
     if getattr(trainer.train, "func", None) != callback.train:  # attach() may be called twice
         trainer.train = partial(callback.train, trainer, trainer.train)
+
+
+def _last_checkpoint_step(directory: str) -> int:
+    """Return the highest N of the directory's `checkpoint-N` folders, or 0."""
+    last = get_last_checkpoint(directory) if Path(directory).is_dir() else None
+    return int(last.rpartition("-")[2]) if last else 0
 
 
 def _exclude_runs_from_uploads(output: Path) -> None:

@@ -35,6 +35,8 @@ if not LIBRARIES:
 IMPORTED = [name for name in LIBRARIES if name in sys.modules]
 _COPY_KEY = "diloco_copy"
 """The checkpoint key that records which of the learners of `diloco up` (1, 2, ...) saved the checkpoint."""
+_OFFSET_KEY = "diloco_step_offset"
+"""The checkpoint key that records by how many of the script's steps the run was ahead of the learner's own."""
 _TRAINER_NAMES = (
     "fit_loop.on_run_end",
     "fit_loop._combined_loader.flattened",
@@ -88,6 +90,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._is_validating = self._epoch_is_empty = False
         self._pending, self._steps = PendingTokens([]), 0
         self._script_accumulation = 1
+        self._step_offset = 0
         self._epochs: RunEpochs | None = None
         """Set if the run assigns the rows. Epochs and validation then follow the run instead of this learner."""
         self._loaders: Any = None
@@ -127,9 +130,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         can_share = _reads_one_loader(trainer) and can_share_rows(loaders[0])
         options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
-        self._training = training = Training(
-            model, trainer.optimizers, trainer.global_step, options, can_share=can_share
-        )
+        resumed_step = _own_steps(trainer) + self._step_offset if trainer.global_step else 0
+        self._training = training = Training(model, trainer.optimizers, resumed_step, options, can_share=can_share)
         self.session, self._limits = training.session, _Limits(trainer)
         self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
         self._epoch_is_empty = False
@@ -208,6 +210,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         checkpoint[_COPY_KEY] = copy_number()
+        checkpoint[_OFFSET_KEY] = self._step_offset
         if self.session is not None and self._training.active and not self._is_validating:
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
             base = {spec.name for spec in self.session.plan.layout.base}
@@ -220,6 +223,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     @outcome.records_errors
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        if trainer.state.fn == "fit":  # validate() and test() restore no step count
+            self._step_offset = checkpoint.get(_OFFSET_KEY, 0)
         saved_by = checkpoint.get(_COPY_KEY)
         is_of_other_copy = saved_by and copy_number() and saved_by != copy_number()
         if is_of_other_copy and (self._options | launcher_options()).get("local"):
@@ -262,6 +267,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 logger.log_metrics(self._training.session.run_metrics, step=step)
 
     def _continue_or_stop(self, trainer: Trainer) -> None:
+        """Bring the Trainer's limits, and the progress that its checkpoints record, up to date with the run."""
+        self._step_offset = self._training.script_step - _own_steps(trainer)
         if self._training.active:
             self._limits.extend()
             return
@@ -481,6 +488,11 @@ def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:
     if math.isinf(by_steps):
         return {"steps": None, "epochs": trainer.max_epochs if trainer.max_epochs > 0 else None}
     return {"steps": by_steps, "steps_per_epoch": epoch_steps if math.isfinite(epoch_steps) else None}
+
+
+def _own_steps(trainer: Trainer) -> int:
+    """Return this learner's steps, including those of its checkpoint. Lightning counts a step for each optimizer."""
+    return int(trainer.global_step // len(trainer.optimizers))
 
 
 def _save_last_step(trainer: Trainer) -> None:

@@ -83,7 +83,7 @@ class Training:
     Args:
         model: The module to train.
         optimizer: Its optimizers.
-        resumed_step: The step of the checkpoint that the trainer has loaded, or 0.
+        resumed_step: The `script_step` of the checkpoint that the trainer has loaded, or 0.
         options: Keyword arguments for join(), including the script's length in `steps`, and those of the callback.
         can_share: The result of can_share_rows(). If False, the trainer keeps its `max_steps` and its accumulation.
     """
@@ -100,6 +100,8 @@ class Training:
         """Whether to warn, once another learner contributes, that both read the same stream."""
         if not (can_share and self._may_share_rows):
             options |= {"share_steps": False, "accumulation_steps": 1}
+        if options["steps"]:
+            options.setdefault("start_fraction", min(1.0, resumed_step / options["steps"]))
         self._shared_batches: SharedBatches | None = None
         self._copy = copy_number()
         check_first_training(options["address"])
@@ -117,7 +119,9 @@ class Training:
         self._dataset_size: int | None = options["dataset_size"]
         self._left = False
         reseed_process(session.data_seed)
-        lacks_local_tensors = bool(options.get("local")) and any(session.versions) and not resumed_step
+        has_merged = any(session.versions)
+        is_continuation = session.settings.start_step > 0
+        lacks_local_tensors = bool(options.get("local")) and (has_merged or is_continuation) and not resumed_step
         if lacks_local_tensors and session.finished:
             session.close()
             raise SettingError("the run has finished, but it does not have this site's local tensors; " + _RESUME_LOCAL)
@@ -125,13 +129,20 @@ class Training:
             self.warn("local_tensors_untrained", "this site's local tensors start over in mid-run; " + _RESUME_LOCAL)
         if session.finished:
             self.warn("nothing_to_train", f"the run has already finished, and its final model is loaded; {_ONE_CALL}")
-        elif resumed_step:
+        elif resumed_step and (has_merged or not is_continuation):
             self.warn("resumed_into_run", _RESUMED.format(resumed_step, session.progress.step))
 
     @property
     def active(self) -> bool:
         """Whether this learner is still training in the run."""
         return not (self._left or self.session.finished)
+
+    @property
+    def script_step(self) -> int:
+        """The run's progress in the script's steps, for checkpoints. Unlike a fraction, it also fits a longer job."""
+        fraction = self.session.progress.fraction
+        last_step = self.script_steps if fraction == 1 else self.script_steps - 1
+        return min(round(fraction * self.script_steps), last_step)
 
     @property
     def divides_batch(self) -> bool:

@@ -323,7 +323,7 @@ class RunSettings(Settings):
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""
     start_step: int = setting(0, at_least=0, at_most=MAX_STEPS)
-    """The global step at which the run begins: 0, or the step of --init RUN@STEP or of an orphan's file."""
+    """The global step at which the run begins: 0, or that of --init or of the first learner's checkpoint."""
     shares_epochs: bool = False
     """Whether the learners divide the epochs of the first learner's script among themselves."""
 
@@ -364,6 +364,11 @@ class RunSettings(Settings):
     def rebases(self, steps: int) -> bool:
         """Return whether a learner that adopts a merge keeps the `steps` that it has taken since its delta."""
         return self.adopt == "rebase" or (self.adopt == "hybrid" and steps <= HYBRID_STEPS)
+
+    def starting_at(self, fraction: float) -> RunSettings:
+        """Return the settings of a run that skips at least this part of its steps, but never the last step."""
+        step = min(round(fraction * self.steps), self.steps - 1)
+        return replace(self, start_step=max(self.start_step, step))
 
     def with_length(self, source: RunSettings) -> RunSettings:
         return replace(self, steps=source.steps, epochs=source.epochs, shares_epochs=source.shares_epochs)

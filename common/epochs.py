@@ -55,6 +55,8 @@ class Job(NamedTuple):
     """The micro-batches per step that the learners divide among themselves; 1 if each keeps its whole batch."""
     keeps_steps: bool = False
     """Whether the learners take `steps` steps however many they are, on more rows if necessary."""
+    start_fraction: float = 0.0
+    """The part of the job that a script's checkpoint had completed before the run began."""
 
     @classmethod
     def of(cls, length: ScriptLength, compensation: Compensation) -> Job | None:

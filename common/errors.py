@@ -9,6 +9,10 @@ from typing_extensions import Self
 from .printable import printable
 from .redaction import redact
 
+FINISHED_CHECKPOINT = (
+    "the checkpoint is already at the end of its job, so nothing is left to train; raise the script's epochs or steps "
+    "to continue, or start without resuming to train again"
+)
 LOST_STORAGE_ADVICE = (
     "leave the learners running without a syncer until they save the global model, and start a new run with that file "
     "as --init (see 'Lost storage' in docs/operate/recovery.md)"

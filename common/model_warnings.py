@@ -31,6 +31,7 @@ LEARNER_WARNINGS = {
 """The title of each kind of warning that a learner may send. The kind is also the name of its log event."""
 
 MODEL_WARNINGS = LEARNER_WARNINGS | {
+    "checkpoint_ahead": "A checkpoint's progress was discarded",
     "data_differs": "The learners have different data",
     "dataset_size_differs": "The datasets differ in size",
     "duplicate_batches": "Work is duplicated",

@@ -55,7 +55,7 @@ class RunEvents:
                     notes.append(f"warning: {event.get('message')}")
                 case "left" | "lost":
                     self.external_learners.discard(name)
-                case "awaiting_learners" | "run_length" | "dataset_size_differs":
+                case "awaiting_learners" | "run_length" | "checkpoint_resumed" | "dataset_size_differs":
                     notes.append(f"note: {event.get('message')}")
         return notes
 

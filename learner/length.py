@@ -76,6 +76,16 @@ def script_length(
     )
 
 
+def checked_fraction(start_fraction: object) -> float:
+    """Return the `start_fraction` of join() as a float. Raises SettingError if it is out of range."""
+    if not (isinstance(start_fraction, Real) and 0 <= float(start_fraction) <= 1):
+        raise SettingError(
+            f"start_fraction must be from 0 to 1, not {start_fraction!r}; divide the checkpoint's step by the script's "
+            "number of steps"
+        )
+    return float(start_fraction)
+
+
 def announce_length(
     learner: str,
     length: ScriptLength,

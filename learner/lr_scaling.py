@@ -20,9 +20,11 @@ def schedule_fraction(progress: Progress, peak: float) -> float:
     """Return the point of the script's schedule that applies now, given the fraction at which its warm-up ends.
 
     Example: with four learners and a peak at 0.1, the result is 0.1 until 0.775 of the run, and 0.5 at 0.875.
+
+    A run that starts from a checkpoint holds the checkpoint's rate instead, because the peak would undo its decay.
     """
     delay = (min(progress.learners, MAX_LEARNERS) - 1) * (1 - progress.fraction)
-    return min(progress.fraction, max(peak, progress.fraction - delay))
+    return min(progress.fraction, max(peak, progress.start_fraction, progress.fraction - delay))
 
 
 def find_peak(schedule: Callable[[float], float]) -> float:

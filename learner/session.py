@@ -57,7 +57,7 @@ from .checks.site_buffers import SiteBufferCheck
 from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, moments_of
 from .exchange import ModelExchange
-from .length import announce_length, script_length, shares_rows
+from .length import announce_length, checked_fraction, script_length, shares_rows
 from .local_state import LocalState
 from .lr_scaling import find_peak, schedule_fraction
 from .mesh.join import Mesh
@@ -127,6 +127,7 @@ def join(
     steps: int | None = None,
     epochs: float | None = None,
     steps_per_epoch: float | None = None,
+    start_fraction: float = 0.0,
     accumulation_steps: int = 1,
     share_steps: bool = False,
     shared_data: bool = True,
@@ -185,6 +186,9 @@ def join(
         epochs: The number of epochs in `steps`. Pass it only if the script's length is given in epochs.
         steps_per_epoch: Optimizer steps in one epoch. Used to count passes over the data, and with `epochs` in place
             of `steps`.
+        start_fraction: If `model` was loaded from a checkpoint of this job: the part of the training that it has
+            completed, from 0 to 1, such as the saved `session.progress.fraction`. A new run that takes this learner's
+            weights trains only the rest, and refuses a value of 1. A run that has a model keeps its own progress.
         accumulation_steps: The number of micro-batches in each optimizer step when the script runs alone. Pass it only
             if the loop takes that number from Session.accumulation_steps(), so that learners can divide them.
         share_steps: If True, `steps` is treated like a Trainer's `max_steps`: as work that the learners share, so that
@@ -239,7 +243,9 @@ def join(
     group = learner_group(process_group)
     if optional and not names_a_run(address):
         alone = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data, dataset_size=dataset_size)
-        return cast("Session", SoloSession(optimizer, alone.steps, data_split(model, group), accumulation_steps))
+        split = data_split(model, group)
+        solo = SoloSession(optimizer, alone.steps, split, accumulation_steps, checked_fraction(start_fraction))
+        return cast("Session", solo)
     mesh = None if group is None else Mesh(group, join_timeout_seconds)
     try:
         target = resolve_target(address, run, name, key)
@@ -259,6 +265,7 @@ def join(
             accumulation_steps=accumulation_steps,
             share_steps=share_steps,
         )
+        start_fraction = checked_fraction(start_fraction)
         patterns = local_patterns(local)
         all_entries = inventory(model, optimizer, masters, merge, patterns)
         entries = with_base(model, all_entries, send_frozen=send_frozen)
@@ -267,7 +274,7 @@ def join(
         raise error if mesh is None else mesh.refuse(error) from None
     address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
     loaded = LoadedWeights(model, entries, in_mesh=mesh is not None)
-    provenance = provenance_of(model, base, loaded.id)
+    provenance = replace(provenance_of(model, base, loaded.id), start_fraction=start_fraction)
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         address,
@@ -303,7 +310,8 @@ def join(
     is_first_rank = mesh is None or mesh.rank == 0
     warnings = session._warnings  # noqa: SLF001
     if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
-        if any(session.versions):  # most likely a learner that resumes, which does not concern the summary
+        is_in_mid_job = any(session.versions) or session.settings.start_step > 0
+        if is_in_mid_job:  # most likely a learner that resumes, which does not concern the summary
             log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
         else:
             warnings.warn("weights_replaced", _DISCARDED, first=first)

@@ -12,6 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from typing_extensions import Self
 
 from ..common.config import RunSettings
+from ..common.errors import FINISHED_CHECKPOINT, SettingError
 from ..common.log import get_logger
 from .local_state import STATE_KEYS
 from .mesh.topology import DataSplit
@@ -32,6 +33,7 @@ class SoloSession:
         steps: The script's length, or 0 for the default length of a run.
         split: How the script's processes divide the data.
         accumulation_steps: As for join().
+        start_fraction: As for join().
     """
 
     name = run = "alone"
@@ -43,11 +45,16 @@ class SoloSession:
     ramp = 1.0
     versions: tuple[int, ...] = ()
 
-    def __init__(self, optimizer: Optimizers, steps: int, split: DataSplit, accumulation_steps: int) -> None:
+    def __init__(
+        self, optimizer: Optimizers, steps: int, split: DataSplit, accumulation_steps: int, start_fraction: float
+    ) -> None:
+        if start_fraction == 1:
+            raise SettingError(FINISHED_CHECKPOINT)
         self._accumulation_steps = accumulation_steps
-        self.settings = RunSettings(run=self.run, steps=steps or RunSettings.steps)
+        self.settings = RunSettings(run=self.run, steps=steps or RunSettings.steps).starting_at(start_fraction)
         self.data_rank, self.data_world_size = split.rank, split.size
-        self.local_steps = self.tokens = self._checkpoint_step = 0
+        self.local_steps = self.tokens = 0
+        self._checkpoint_step = self.settings.start_step
         self.finished = self._has_stepped = False
         self._sees_steps = any(isinstance(each, Optimizer) for each in as_list(optimizer))
         self._hook = register_optimizer_step_post_hook(self._note_optimizer_step)
@@ -62,7 +69,7 @@ class SoloSession:
         self.tokens += int(tokens)
         self.local_steps += self._has_stepped or not self._sees_steps
         self._has_stepped = False
-        self.finished |= self.local_steps >= self.settings.steps
+        self.finished |= self.progress.step >= self.settings.steps
         return not self.finished
 
     def finish(self) -> bool:
@@ -86,7 +93,7 @@ class SoloSession:
 
     @property
     def progress(self) -> Progress:
-        return Progress(self.local_steps, self.settings.steps)
+        return Progress(self.settings.start_step + self.local_steps, self.settings.steps)
 
     @property
     def total_steps(self) -> int:
@@ -94,12 +101,12 @@ class SoloSession:
 
     @property
     def run_metrics(self) -> dict[str, float]:
-        return {"diloco/step": self.local_steps, "diloco/merges": 0, "diloco/tokens": self.tokens}
+        return {"diloco/step": self.progress.step, "diloco/merges": 0, "diloco/tokens": self.tokens}
 
     def should_checkpoint(self) -> bool:
         every = self.settings.checkpoint_every
-        is_due = self.local_steps // every > self._checkpoint_step // every
-        self._checkpoint_step = self.local_steps
+        is_due = self.progress.step // every > self._checkpoint_step // every
+        self._checkpoint_step = self.progress.step
         return is_due
 
     def state_dict(self) -> dict[str, Any]:

@@ -25,7 +25,7 @@ from ..hardware import ALL_CORES, Hardware
 from ..model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 23
+PROTOCOL = 24
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -367,7 +367,9 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     """The learner that sets the run's clock, if any: each of its optimizer steps counts as one global step."""
     job: Job | None = _f(
-        _or_none(_record(Job, _count, _real(math.ulp(0), math.inf), _whole(1), _whole(1), _whole(1), _flag)),
+        _or_none(
+            _record(Job, _count, _real(math.ulp(0), math.inf), _whole(1), _whole(1), _whole(1), _flag, _real(0, 1))
+        ),
         default=None,
     )
     job_state: JobState | None = _f(_or_none(_record(JobState, _count, _count, _real(1), _real(1))), default=None)
@@ -446,6 +448,7 @@ class Hello(Identified, kind="hello"):
     base_revision: str = _f(_digest, default="")
     adapter_config: str = _f(_text(Provenance.MAX_CONFIG_LENGTH), default="")
     weights_id: str = _f(_digest, default="")
+    start_fraction: float = _f(_real(0, 1), default=0.0)
     model_config: str = _f(_text(Provenance.MAX_MODEL_CONFIG_LENGTH), default="")
     local: str = _f(_text(Provenance.MAX_SUMMARY_LENGTH), default="")
     labels: str = _f(_text(Provenance.MAX_SUMMARY_LENGTH), default="")

@@ -115,6 +115,8 @@ class Provenance:
     """The configuration of its peft adapter, as JSON."""
     weights_id: str = ""
     """Identifies the checkpoint from which the trainable weights were loaded."""
+    start_fraction: float = 0.0
+    """The part of the script's training that this checkpoint has completed, from 0 to 1."""
     model_config: str = ""
     """The configuration, as JSON, of a transformers model that has no `base` to take it from."""
     local: str = ""

@@ -37,6 +37,8 @@ class Progress:
     """The effective number of learners that share the run's epochs, if the learning rate is scaled for them."""
     due: float = 0.0
     """With --max-time: the global step that the run would have to be at to take all of its steps in time."""
+    start_fraction: float = 0.0
+    """If the learners share epochs: the `fraction` of the script's checkpoint from which the run has started."""
 
     @property
     def step(self) -> int:

@@ -23,6 +23,8 @@ from ..rounds.rounds import Rounds
 from .leader import JoinVerdict, Leader, Reply
 from .start_gate import StartGate, site_of
 
+AHEAD_FRACTION = 0.05
+"""A checkpoint may be ahead of the run by this part of the job without a warning, since learners estimate progress."""
 _SAME_DATA = (
     ". If that is not intended, start again with an exact copy of the data on each machine, or pass --share-data to "
     "`diloco up` and omit --data elsewhere"
@@ -143,6 +145,21 @@ class Admission:
                 "joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host, device=hello.device
             )
             self._announce_different_data(hello, member)
+            self._announce_checkpoint_ahead(hello)
+
+    def _announce_checkpoint_ahead(self, hello: Hello) -> None:
+        """Warn if the run repeats work that a new learner's checkpoint has already done."""
+        clock = self._rounds.clock
+        if self._config.max_time and clock.round_id:
+            return  # the run's own checkpoints follow the time limit, so they can be far ahead of its steps
+        # Measured against an extended length, the run would seem to be behind its own checkpoints.
+        if hello.start_fraction > (clock.t + 1) / clock.initial_steps + AHEAD_FRACTION:
+            message = (
+                f"{hello.name} has a checkpoint at {hello.start_fraction:.0%} of the job, but got the weights of the "
+                f"run, which was at {clock.t / clock.settings.steps:.0%}; to continue from that checkpoint, start a "
+                "new run whose first learner resumes from it"
+            )
+            self._leader.warn_about_model("checkpoint_ahead", message, learner=hello.name)
 
     def _announce_different_data(self, hello: Hello, member: Member) -> None:
         """Warn if a new learner's data is not that of the others, unless it has declared its data private."""

@@ -145,6 +145,7 @@ class SyncerCore:
     def resume(self, bookkeeping: dict[str, Any], now: float, real: float) -> None:
         """Continue from the bookkeeping that `wal.replay` returned. Call this before any other method."""
         self.rounds.resume(bookkeeping["rounds"], now)
+        self._publish_start_step()
         self.loss_should_fall = bookkeeping.get("loss_should_fall")
         self.store.weigher.load_json(bookkeeping["weigher"])
         self._screen.load_json(bookkeeping["high_losses"])
@@ -285,18 +286,34 @@ class SyncerCore:
         job = Job.of(length, compensation)
         declared = length.steps if job is None else job.global_steps(count, compensation)
         self._fix_length(declared, shares_epochs=job is not None)
+        # It is stored with version 0, so it matches the weights even if their learner has left.
+        start_fraction = self.store.model.plan.layout.provenance.start_fraction
         if job is not None and self.settings.shares_epochs:
+            job = job._replace(start_fraction=start_fraction)
             self.rounds.share_epochs(self.steps, count, job, site=site_of(hellos[0]))
             message = job.describe(count, compensation)
         else:
-            self.rounds.set_length(self.steps, count, length.passes_per_step(count))
+            self.rounds.set_length(self.steps, count, length.passes_per_step(count), start_fraction)
             message = length.describe(self.steps, count)
         if announces_length:
             self.actions.event("run_length", steps=self.steps, message=message)
             if differ_in_rows(hellos, compensation) and self.config.open_length and self.config.task is None:
                 self.leader.warn_about_model("dataset_size_differs", describe_datasets(hellos))
+        if start_fraction:
+            self._publish_start_step()
+            self.wal.start_clock(self.rounds.clock.t, now)
+            self._publish_heartbeat(now, real)  # a learner takes its first step from the heartbeat before its Welcome
+            message = (
+                f"the run continues from a checkpoint at {start_fraction:.0%} of the job, and trains only the rest"
+            )
+            self.actions.event("checkpoint_resumed", step=self.rounds.clock.t, message=message)
         for hello in hellos:
             self._hello(hello, now, real)
+
+    def _publish_start_step(self) -> None:
+        """Put the step at which the run began into the settings that the learners receive."""
+        self.settings = replace(self.settings, start_step=self.rounds.settings.start_step)
+        self.leader.heartbeats.set_settings(self.settings)
 
     def _fix_length(self, declared: int = 0, *, shares_epochs: bool = False) -> None:
         """Set the run's length, unless it has one: to `declared` global steps, or to the default if that is 0."""

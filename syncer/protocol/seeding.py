@@ -1,18 +1,21 @@
 """The first stage of a new run: obtain version 0 of the model. It uses no sockets or clocks.
 
 Unless --init supplies the weights, exactly one learner is chosen to upload its own, and is replaced if it misses 3
-heartbeats. All learners repeat their Hellos until the `SyncerCore` that follows this stage admits them.
+heartbeats. The run starts at the progress of that learner's checkpoint, so the most advanced one is chosen. All
+learners repeat their Hellos until the `SyncerCore` that follows this stage admits them.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from pathlib import Path
 
 from torch import Tensor
 
 from ...common.config import CHUNK_BYTES
-from ...common.errors import Malformed, SettingError
+from ...common.errors import FINISHED_CHECKPOINT, Malformed, SettingError
 from ...common.net.messages import (
     Chunked,
     Delta,
@@ -29,13 +32,13 @@ from ...common.tensors.flat_vectors import bytes_of
 from ...common.tensors.fragments import Plan
 from ..model import spill
 from ..model.global_model import GlobalModel
-from ..rounds.membership import SILENCE_SECONDS
+from ..rounds.membership import MAX_WAITING, SILENCE_SECONDS
 from ..status.tracker import SyncerState
 from .actions import PublishStatus
 from .admission import adapter_difference, layout_of, plan_for
 from .heartbeats import UrgentState
 from .leader import Leader, Reply, SyncerPhase
-from .start_gate import StartGate
+from .start_gate import EXPECTED_SECONDS, StartGate
 from .time_limit import TimeLimit
 
 STUCK_SECONDS = 60.0
@@ -80,6 +83,34 @@ class SeedAssembly:
         return tuple(p for p, part in enumerate(self.parts) if part.missing)
 
 
+class Candidates:
+    """Chooses the learner with the most advanced checkpoint, once `expected` have arrived or the wait has timed out."""
+
+    def __init__(self, expected: int) -> None:
+        self._expected = expected
+        self._arrived: set[str] = set()
+        self._deadline = math.inf
+        self._offers: dict[str, tuple[float, float]] = {}
+        """By name, in order of arrival: the `start_fraction` of a learner that may upload, and when it was heard."""
+
+    def note_arrival(self, name: str, now: float) -> None:
+        self._deadline = min(self._deadline, now + EXPECTED_SECONDS)
+        if len(self._arrived) < self._expected:
+            self._arrived.add(name)
+
+    def offer(self, hello: Hello, now: float) -> bool:
+        """Record that a learner offers its weights, and return whether it is chosen. The earliest wins a tie."""
+        offers = {name: each for name, each in self._offers.items() if now - each[1] < SILENCE_SECONDS}
+        self._offers = offers
+        if hello.name in offers or len(offers) < MAX_WAITING:
+            offers[hello.name] = hello.start_fraction, now
+        is_gathering = len(self._arrived) < self._expected and now < self._deadline
+        if is_gathering or hello.name != max(offers, key=lambda name: offers[name][0]):
+            return False
+        del offers[hello.name]  # if its upload fails, the others must not wait for it
+        return True
+
+
 class Seeding:
     """Obtains a new run's initial model (version 0) from one of its learners, or from the --init file.
 
@@ -95,6 +126,8 @@ class Seeding:
         self._state = UrgentState(steps=0 if leader.config.open_length else leader.config.settings.steps)
         self._upload: SeedAssembly | None = None
         """The partly received initial model; None while no learner is chosen to upload it."""
+        may_resume = self._config.task is None and self._config.init is None
+        self._candidates = Candidates(self._config.learners if may_resume else 0)
         self._dismisses_learners = False
         self._stuck: set[str] = set()
         """Names of learners that were chosen to send version 0 and stopped sending."""
@@ -145,12 +178,20 @@ class Seeding:
             return Reply("refused", difference)
         if hello.role == "observer" or not hello.bulk_connected:
             return Reply("wait", "the run has no version 0 yet")
+        if self._config.init is not None:  # its weights replace those of any checkpoint
+            hello = replace(hello, start_fraction=0.0)
+        if hello.share_model and hello.start_fraction == 1:
+            return Reply("refused", FINISHED_CHECKPOINT)
+        self._candidates.note_arrival(hello.name, now)
         if self._upload is not None and self._has_lapsed(self._upload, now):
             self._upload = None
         if self._upload is None and not (hello.share_model or self._complete_init(hello)):
             return Reply("wait", "no learner has offered the initial weights yet; to upload yours, pass --share-model")
         if self._upload is None and hello.name in self._stuck:
             return Reply("wait", "you were chosen to send version 0 and did not; another learner will send it")
+        if self._upload is None and not self._candidates.offer(hello, now):
+            # The clock always changes, so the learner does not time out.
+            return Reply("wait", "another learner may have a later checkpoint", countdown=round(1000 * now))
         if self._upload is None:
             try:
                 plan = plan_for(layout_of(hello), self._config.settings)

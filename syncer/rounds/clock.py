@@ -77,6 +77,8 @@ class Clock:
         """The number of the next round to open. Rounds take the fragments in turn."""
         self.t = settings.start_step
         """The global step. It never decreases."""
+        self.initial_steps = settings.steps
+        """The run's length when it started, before any extension."""
         self.pacing = Pacing()
         self.step_seconds = 0.0
         """The duration of a global step. It is 0 until a learner has timed a step, and is kept if all leave."""
@@ -93,11 +95,14 @@ class Clock:
         """How many seconds before its beginning the newest round opened, to give slow learners a head start."""
 
     # --- the schedule ------------------------------------------------------------------------------------------------
-    def set_length(self, steps: int) -> None:
-        """Set the run's length in global steps. Before the first round, this also decides the initial sync interval."""
-        self.settings = replace(self.settings, steps=steps)
+    def set_length(self, steps: int, start_fraction: float = 0.0) -> None:
+        """Set the run's length and first step. Before the first round, this also decides the sync interval."""
+        self.settings = replace(self.settings, steps=steps).starting_at(start_fraction)
+        self.initial_steps = steps
+        self.t = max(self.t, self.settings.start_step)
         if self.round_id == 0:
-            self._reschedule(replace(self._given_settings, steps=steps).initial_sync_every, "")
+            given = replace(self._given_settings, steps=steps, start_step=self.settings.start_step)
+            self._reschedule(given.initial_sync_every, "")
 
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
         """Change the sync interval when the next cycle through the fragments starts, so that all get the same one."""
@@ -194,6 +199,7 @@ class Clock:
             "round_id": round_id,
             "t": self.t,
             "steps": self.settings.steps,
+            "start": [self.settings.start_step, self.initial_steps],
             "interval": [self.schedule.H, self.sync_choice],
             "timing": [self.plan.horizon, self._opened_early_by],
             "pacing": self.pacing.to_json(),
@@ -202,6 +208,8 @@ class Clock:
     def load_json(self, rows: dict[str, Any], members: Membership) -> None:
         """Restore everything except the length, which --steps may have changed."""
         self.round_id, self.t = rows["round_id"], min(rows["t"], self.settings.steps)
+        start_step, self.initial_steps = rows["start"]
+        self.settings = replace(self.settings, start_step=min(start_step, self.settings.steps - 1))
         self._reschedule(*rows["interval"])
         self.plan.horizon, self._opened_early_by = rows["timing"]
         self.pacing.load_json(rows["pacing"], members)

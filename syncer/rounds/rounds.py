@@ -231,18 +231,20 @@ class Rounds:
 
     # --- decisions of the syncer and the user ------------------------------------------------------------------------
     @recorded
-    def set_length(self, steps: int, initial_learners: int, passes_per_step: float) -> None:
-        """Start a run of `steps` global steps with this many learners."""
+    def set_length(
+        self, steps: int, initial_learners: int, passes_per_step: float, start_fraction: float = 0.0
+    ) -> None:
+        """Start a run of `steps` global steps with this many learners, skipping `start_fraction` of them."""
         self.clock.pacing.start_counting(initial_learners, passes_per_step)
-        self.clock.set_length(steps)
+        self.clock.set_length(steps, start_fraction)
 
     @recorded
     def share_epochs(self, steps: int, initial_learners: int, job: Sequence[Any], *, site: str = SHARED_SITE) -> None:
         """Start a run of `steps` global steps whose learners split the dataset's rows. `job` has a `Job`'s fields."""
         self.shared = SharedEpochs(Job(*job), initial_learners, self.settings.compensation, site=site)
+        self.clock.set_length(steps, self.shared.job.start_fraction)
         self.shared.skip(Fraction(self.clock.t, steps))
         self.clock.pacing.start_counting(initial_learners, self.shared.job.epochs / steps)
-        self.clock.set_length(steps)
 
     @recorded
     def set_interval(self, sync_every: int, sync_choice: str) -> None:

@@ -99,7 +99,7 @@ class SharedEpochs:
         self._learners = 1.0
 
     def skip(self, fraction: Fraction) -> None:
-        """Start after this fraction of the job, because the run continues from a checkpoint of another run."""
+        """Start after this fraction of the job, because the run continues from a checkpoint."""
         self._done, self.passes = math.floor(fraction * self.job.total), float(fraction) * self.job.epochs
         self._unassigned, self._remaining = [(self._done, self.job.total)], self.job.total - self._done
 
@@ -317,7 +317,10 @@ class SharedEpochs:
         """Lengthen or shorten the job, because the run was resumed with `factor` times as many global steps."""
         old = self.job
         total, steps = math.ceil(old.total * factor), math.ceil(old.steps * factor)
-        self.job = old._replace(epochs=old.epochs * total / old.total, total=total, steps=steps)
+        start_fraction = min(1.0, old.start_fraction / factor)
+        self.job = old._replace(
+            epochs=old.epochs * total / old.total, total=total, steps=steps, start_fraction=start_fraction
+        )
         self._move_end(round((total - old.total) * self._epoch_factor))
 
     def to_json(self) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import re
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,9 +18,9 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import transformers
-from decoupled_diloco import attach
+from decoupled_diloco import attach, join
 from decoupled_diloco.adapters import huggingface, lightning
-from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.errors import Refused, SettingError
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.process import outcome
 from decoupled_diloco.common.run.folder import RunFolder
@@ -32,6 +33,7 @@ from syncer_run import SyncerRun, syncer_run
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset
+from transformers.trainer_utils import get_last_checkpoint
 from waiting import wait_for
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
@@ -145,6 +147,14 @@ class Script:
 
     def holds_final_model(self, run: SyncerRun) -> bool:
         return torch.equal(self.net.linear.weight, final_weight(run))
+
+
+def crash_in_step(step: int) -> Callable[[Script], None]:
+    def crash(script: Script) -> None:
+        if len(script.rates) == step:
+            raise InterruptedError
+
+    return crash
 
 
 def final_weight(run: SyncerRun) -> Tensor:
@@ -337,12 +347,65 @@ def test_a_resumed_trainer_follows_the_run_and_says_so(
     saves: dict[str, Any] = {"save_strategy": "epoch"} if library == "huggingface" else {"enable_checkpointing": True}
     Script(library, None).train(max_steps=saved_at, **saves)
     (checkpoint,) = [*tmp_path.glob(f"out/checkpoint-{saved_at}"), *tmp_path.glob("checkpoints/*.ckpt")]
+    with pytest.raises(InterruptedError):  # this starts the run
+        Script(library, run.address, during_step=crash_in_step(1)).train(**length)
     with logged(tmp_path) as events:
         script = Script(library, run.address).train(resume=str(checkpoint), **length, **saves)
         assert f"its step {saved_at}" in events("resumed_into_run")[0]["message"]
     assert script.rates[0] == 0
     assert len(script.rates) == pytest.approx(20, rel=0.05)
     assert script.holds_final_model(run)
+
+
+def train_and_save(script: Script, *, resume: bool = False, **more: Any) -> Script:
+    """Train with a checkpoint every five steps, optionally from the last one."""
+    if script.library == "huggingface":
+        return script.train(resume=resume, save_strategy="steps", save_steps=5, eval_strategy="no", **more)
+    saver = pl.callbacks.ModelCheckpoint("out", every_n_train_steps=5, save_last=True)
+    return script.train(saver, resume="last" if resume else None, enable_checkpointing=True, **more)
+
+
+@both
+@pytest.mark.parametrize("in_epochs", [False, True])
+def test_a_new_run_trains_only_the_rest_of_a_checkpoint_s_job(run: SyncerRun, library: str, *, in_epochs: bool) -> None:
+    epochs = "num_train_epochs" if library == "huggingface" else "max_epochs"
+    length: dict[str, Any] = {"max_steps": -1, epochs: 6} if in_epochs else {}
+    alone = Script(library, None).train(**length)
+    with pytest.raises(InterruptedError):
+        train_and_save(Script(library, None, during_step=crash_in_step(46)), **length)
+    script = train_and_save(Script(library, run.address), resume=True, **length)
+    assert script.rates == pytest.approx(alone.rates[45:])
+    assert script.holds_final_model(run)
+
+
+@both
+def test_a_checkpoint_records_the_run_s_progress(run: SyncerRun, tmp_path: Path, library: str) -> None:
+    """Each step of the first run stands for three of the script's, as with three learners."""
+    with syncer_run(tmp_path / "first", steps=20, fragments=2, overlap=1) as first, pytest.raises(InterruptedError):
+        train_and_save(Script(library, first.address, during_step=crash_in_step(16)))
+    assert len(train_and_save(Script(library, run.address), resume=True).rates) == 15
+    with syncer_run(tmp_path / "longer", steps=70, fragments=2, overlap=1) as longer:
+        with pytest.raises(Refused, match="end of its job"):
+            train_and_save(Script(library, longer.address), resume=True)
+        assert len(train_and_save(Script(library, longer.address), resume=True, max_steps=70).rates) == 10
+
+
+@both
+def test_the_last_checkpoint_is_final_after_a_restart(run: SyncerRun, library: str) -> None:
+    def crash(script: Script) -> None:
+        if len(script.rates) == 46:
+            wait_for(lambda: run.rounds.clock.t == 45, "the run has counted the steps")
+            raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        train_and_save(Script(library, run.address, during_step=crash))
+    script = train_and_save(Script(library, run.address))
+    if library == "huggingface":
+        saved = load_file(f"{get_last_checkpoint('out')}/model.safetensors")["linear.weight"]
+    else:
+        script.trainer.validate(dataloaders=script.trainer.val_dataloaders, ckpt_path="last")
+        saved = torch.load(script.trainer.ckpt_path)["state_dict"]["net.linear.weight"]
+    assert torch.equal(saved, final_weight(run))
 
 
 def test_copies_that_resume_from_one_checkpoint_are_independent(
@@ -496,11 +559,21 @@ def test_a_push_has_neither_other_learners_files_nor_the_run_s_keys(
 
 @both
 @pytest.mark.parametrize("interval", [1, 7])
-def test_logging_continues_while_the_syncer_is_down(run: SyncerRun, library: str, interval: int) -> None:
+def test_logging_continues_while_the_syncer_is_down(
+    run: SyncerRun, request: pytest.FixtureRequest, library: str, interval: int
+) -> None:
     steps = 2 * STEPS  # long after the learner's assigned rows have run out
 
+    def has_peer(session: Session) -> bool:
+        heartbeat = session._link.mailbox.heartbeat
+        return heartbeat is not None and len(heartbeat.assignments) == 2
+
     def interrupt(script: Script) -> None:
-        if len(script.rates) == 5:
+        if len(script.rates) == 1:  # only a learner with peers waits for merges
+            trained = script.net if library == "huggingface" else nn.ModuleDict({"net": script.net})
+            peer = join(deepcopy(trained), None, address=run.address, name="peer")
+            request.addfinalizer(peer.abort)
+            wait_for(lambda: has_peer(script.session), "the learner has heard of its peer")
             run.crash()
         if len(script.rates) > steps:
             raise InterruptedError

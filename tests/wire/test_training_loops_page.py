@@ -18,7 +18,7 @@ PAGE = (Path(__file__).parents[2] / "docs" / "train" / "training-loop.md").read_
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCRIPTS = set(re.findall(r"examples/(\w+)\.py", PAGE))
 NEED_A_COMPILER = {"compiled"}
-NEED_THEIR_OWN_RUN = {"quickstart", "epochs"}
+NEED_THEIR_OWN_RUN = {"quickstart", "epochs", "resume"}
 
 
 def execute(name: str, run: SyncerRun, into: dict[str, dict[str, Any]]) -> None:

@@ -21,6 +21,7 @@ from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.syncer.protocol.admission import Admission, layout_of, most_members, plan_for
 from decoupled_diloco.syncer.protocol.leader import Leader
 from decoupled_diloco.syncer.protocol.seeding import STUCK_SECONDS, Seeding
+from decoupled_diloco.syncer.protocol.start_gate import EXPECTED_SECONDS
 from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS, Membership
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.storage.model_file import read_model
@@ -43,8 +44,8 @@ def seed(name: str, payload: bytes, fragment: int = 0) -> Seed:
     )
 
 
-def leader() -> Leader:
-    return Leader(SyncerConfig(settings=SETTINGS, task=None, directory=Path("run/global")), 1, 1, 0.0)
+def leader(**options: Any) -> Leader:
+    return Leader(SyncerConfig(settings=SETTINGS, task=None, directory=Path("run/global"), **options), 1, 1, 0.0)
 
 
 def seeding() -> Seeding:
@@ -63,6 +64,43 @@ def test_a_model_that_this_machine_cannot_hold_is_refused_and_the_next_learner_i
     assert reply.verdict == "refused"
     assert "memory" in reply.reason
     assert joining.reply(hello("b", layout(100)), 0.0).verdict == "seed"
+
+
+@pytest.mark.parametrize(("fractions", "chosen"), [((0, 0, 0), "a"), ((0, 0.75, 0.5), "b"), ((0.2, 0, 0.5), "c")])
+def test_the_most_advanced_checkpoint_becomes_version_zero(fractions: tuple[float, ...], chosen: str) -> None:
+    joining = Seeding(leader(learners=3), read_model)
+    hellos = [hello(name, layout(100), start_fraction=each) for name, each in zip("abc", fractions, strict=True)]
+    assert {each.name for each in 2 * hellos if joining.reply(each, 0.0).verdict == "seed"} == {chosen}
+    joining.add_chunk(seed(chosen, b"", 1), 0.0)
+    joining.add_chunk(seed(chosen, bytes(4 * plan_for(layout(100), SETTINGS).fragments[0].length)), 0.0)
+    assert joining.model is not None
+    assert joining.model.plan.layout.provenance.start_fraction == max(fractions)
+
+
+def test_neither_a_missing_nor_a_silent_learner_holds_up_version_zero() -> None:
+    joining = Seeding(leader(learners=3), read_model)
+    assert joining.reply(hello("a", layout(100), start_fraction=0.5), 0.0).verdict == "wait"
+    assert joining.reply(hello("b", layout(100)), EXPECTED_SECONDS).verdict == "seed"
+
+
+def test_a_finished_checkpoint_is_refused_unless_init_replaces_it() -> None:
+    finished = hello("a", layout(100), start_fraction=1.0)
+    assert seeding().reply(finished, 0.0).verdict == "refused"
+    assert Seeding(leader(init=Path("model.safetensors")), read_model).reply(finished, 0.0).verdict == "seed"
+
+
+@pytest.mark.parametrize(("reached", "warns"), [(50, True), (100, False)])
+def test_an_extended_run_is_not_behind_its_own_final_checkpoint(reached: int, *, warns: bool) -> None:
+    before = Rounds(SETTINGS, [100], 1)
+    before.set_length(100, 1, 0.0)
+    before.clock.t = reached
+    extended = Rounds(replace(SETTINGS, steps=200), [100], 2)
+    extended.resume(before.to_json(), 0.0)
+    syncer = leader()
+    joining = Admission(syncer, plan_for(layout(100), SETTINGS), extended)
+    joining.gate.is_open = True
+    assert joining.hello(hello("a", layout(100), start_fraction=1.0), 0.0, finished=False).verdict == "welcome"
+    assert ("checkpoint_ahead" in str(syncer.actions)) == warns
 
 
 def test_a_fragment_above_the_memory_limit_of_the_container_is_refused(
