@@ -125,7 +125,7 @@ def test_early_stopping_ends_the_run_and_a_second_up_is_refused(place: Path) -> 
         for _ in range(2):
             refused = project.compose("up", "--no-build", check=False)
             assert refused.returncode != 0
-            assert_mentions(refused.stdout, "DILOCO_RUN", "/results/run/model.safetensors")
+            assert_mentions(refused.stdout + refused.stderr, "DILOCO_RUN", "/results/run/model.safetensors")
             assert wait_for_exit_codes(project) == {0, 2}
         assert project.compose("logs", "learner").stdout.count("weights=") == 2
         assert [project.result(name) for name in ("model.safetensors", "summary.json")] == results

@@ -145,7 +145,8 @@ class Project:
 
     def redis(self, *words: str) -> list[str]:
         """What redis-cli answers, line by line; nothing while redis is away."""
-        done = self.compose("exec", "-T", "redis", "/keys/redis/cli", *words, check=False)
+        command = ["docker", "exec", f"{self.name}-redis-1", "/keys/redis/cli", *words]  # Compose is too slow to poll
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
         rows = done.stdout.splitlines() if done.returncode == 0 else []
         return [] if rows == [""] else rows  # so it writes an empty list
 
