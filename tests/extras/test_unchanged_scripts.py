@@ -434,7 +434,7 @@ def test_each_copy_resumes_from_its_own_checkpoint(
     for copy, reached in (("2", 4), ("2", 5), ("1", 4)):
         monkeypatch.setenv("DILOCO_COPY", copy)
         script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1), stop_run=False)
-        assert script.train(resume=True, save_strategy="epoch").trainer.state.global_step == reached
+        assert script.train(resume=True, save_strategy="epoch", eval_strategy="no").trainer.state.global_step == reached
 
 
 def test_sigterm_keeps_the_newest_checkpoint_and_does_not_load_the_best(run: SyncerRun, tmp_path: Path) -> None:
@@ -562,7 +562,7 @@ def test_a_push_has_neither_other_learners_files_nor_the_run_s_keys(
 def test_logging_continues_while_the_syncer_is_down(
     run: SyncerRun, request: pytest.FixtureRequest, library: str, interval: int
 ) -> None:
-    steps = 2 * STEPS  # long after the learner's assigned rows have run out
+    steps = 2 * STEPS
 
     def has_peer(session: Session) -> bool:
         heartbeat = session._link.mailbox.heartbeat
@@ -583,12 +583,14 @@ def test_logging_continues_while_the_syncer_is_down(
         with pytest.raises(InterruptedError):
             script.train(max_steps=-1, num_train_epochs=1000, eval_strategy="no", logging_steps=interval)
         lines = [each["step"] for each in script.trainer.state.log_history if "loss" in each]
+        # Its interval counts the steps of both learners.
+        assert lines == sorted({step // 2 + 1 for step in range(interval, 2 * steps, interval)})
     else:
         with pytest.raises(InterruptedError):
             script.train(max_steps=-1, max_epochs=1000, log_every_n_steps=interval, logger=pl.loggers.CSVLogger("out"))
         rows = csv.DictReader(Path(script.trainer.logger.log_dir, "metrics.csv").read_text().splitlines())
         lines = [int(row["step"]) + 1 for row in rows if row["diloco/step"]]
-    assert lines == list(range(interval, steps + 1, interval))
+        assert lines == list(range(interval, steps + 1, interval))
 
 
 def test_the_first_copy_keeps_the_output_directory(
