@@ -113,9 +113,12 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "leaving": st.booleans(),
     "initial_learners": COUNTS,
     "job": st.none()
-    | st.builds(Job, COUNTS, st.floats(1e-9, 1e12), INCARNATIONS, INCARNATIONS, INCARNATIONS, st.booleans()),
+    | st.builds(
+        Job, COUNTS, st.floats(1e-9, 1e12), INCARNATIONS, INCARNATIONS, INCARNATIONS, st.booleans(), st.floats(0, 1)
+    ),
     "job_state": st.none() | st.builds(JobState, COUNTS, COUNTS, st.floats(1, 1e4), st.floats(1, 3)),
     "assignments": tuples(st.builds(AssignedRows, NAMES, INCARNATIONS, st.floats(1, 1e4), RANGES, st.floats(0, 1))),
+    "start_fraction": st.floats(0, 1),
     "accumulation_steps": st.integers(1, 2**32),
     "share_steps": st.booleans(),
     "batch_share": st.floats(2**-32, 1),
