@@ -86,9 +86,11 @@ x-round-trip: &round-trip
   retries: 3
   start_period: 60s
 
-# For services that others wait for: a shorter interval, since it delays their start.
+# For services that others wait for: a shorter interval, since it delays their start. Starting Python that often would
+# take CPU time from the learners, so a success counts for 30 s. (`start_interval` needs Docker Engine 25.)
 x-needed: &needed
   <<: *round-trip
+  test: find /tmp/healthy -mmin -0.5 | grep -q . || { diloco doctor --quick --require-run && touch /tmp/healthy; }
   interval: 3s
   retries: 10
 
@@ -158,7 +160,7 @@ services:
       keys: {condition: service_completed_successfully}
     healthcheck:
       <<: *needed
-      test: [CMD, diloco, doctor, --quick]
+      test: find /tmp/healthy -mmin -0.5 | grep -q . || { diloco doctor --quick && touch /tmp/healthy; }
     deploy:
       resources:
         limits: {memory: "${DILOCO_BROKER_MEMORY:-1g}", cpus: "${DILOCO_BROKER_CPUS:-0}"}
