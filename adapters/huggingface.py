@@ -387,7 +387,13 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             arguments["num_update_steps_per_epoch"] = sys.maxsize
         if divides_batch or self._epochs is not None:  # a resumed Trainer skips no batches
             arguments["steps_trained_in_current_epoch"] = 0
+        # A learner that returns after the run's end takes no step, so its last checkpoint would not be final.
+        has_missed_end = self.session.finished and self._last_checkpoint_step > 0
         try:
+            if has_missed_end and trainer.args.save_strategy in ("steps", "epoch"):
+                trainer.state.global_step += 1
+                self._record_progress(trainer.state)
+                trainer._save_checkpoint(arguments["model"], arguments["trial"])  # noqa: SLF001
             while self._training.active:
                 self._batch_index = 0 if divides_batch else None
                 run_epoch(epoch=epoch, **arguments)

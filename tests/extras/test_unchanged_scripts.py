@@ -408,6 +408,16 @@ def test_the_last_checkpoint_is_final_after_a_restart(run: SyncerRun, library: s
     assert torch.equal(saved, final_weight(run))
 
 
+def test_a_learner_that_returns_after_the_end_saves_the_final_model(run: SyncerRun) -> None:
+    with pytest.raises(InterruptedError):
+        train_and_save(Script("huggingface", run.address, during_step=crash_in_step(6)), max_steps=10)
+    run.core.end_of_run.serves_until_stopped = True
+    Script("huggingface", run.address).train(max_steps=10, eval_strategy="no")
+    assert not train_and_save(Script("huggingface", run.address), max_steps=10).rates
+    saved = load_file(f"{get_last_checkpoint('out')}/model.safetensors")["linear.weight"]
+    assert torch.equal(saved, final_weight(run))
+
+
 def test_copies_that_resume_from_one_checkpoint_are_independent(
     broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
