@@ -58,9 +58,10 @@ def plain_batch_sampler(loader: Any, world_size: int) -> BatchSampler | None:
 
     Return None for any other sampler, including a subclass, because the script may depend on its order.
     """
-    batches = next((each for each in samplers_of(loader) if type(each) is BatchSampler), None)
-    if batches is None:
+    candidates = {each for each in samplers_of(loader) if type(each) is BatchSampler}
+    if len(candidates) != 1:
         return None
+    (batches,) = candidates
     sampler: Any = batches.sampler
     if type(sampler) is DistributedSampler:
         shuffles, rows = sampler.shuffle and not sampler.drop_last, len(sampler.dataset)  # type: ignore[arg-type]
@@ -81,8 +82,12 @@ def is_stream(loader: Any) -> bool:
 
 def samplers_of(owner: Any) -> Iterator[Any]:
     """Yield the samplers that a loader or a sampler wraps, outermost first."""
-    for name in ("sampler", "batch_sampler"):
-        if (sampler := getattr(owner, name, None)) is not None:
+    wrapped = [getattr(owner, name, None) for name in ("sampler", "batch_sampler")]
+    for name in ("samplers", "batch_samplers"):  # one for each dataset, as in sentence-transformers
+        if isinstance(several := getattr(owner, name, None), list | tuple):
+            wrapped += several
+    for sampler in wrapped:
+        if sampler is not None:
             yield sampler
             yield from samplers_of(sampler)
 

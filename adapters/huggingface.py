@@ -30,14 +30,15 @@ from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, is_stream, reseed_order, reseed_process, reseed_workers, samplers_of
 from .output_directory import Claim, OutputDirectory
+from .parameters import with_outside_parameters
 from .run_epochs import RunEpochs
-from .training import Training, can_share_rows, copy_number, require_names, unsupported, with_outside_parameters, wrap
+from .training import Training, can_share_rows, copy_number, require_names, unsupported, wrap
 
 if find_spec("transformers") is None:
     raise MissingLibrary.of(__name__, "transformers[torch]>=5.6", extra="huggingface")
 
 from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS
-from transformers import DefaultFlowCallback, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
 log = get_logger("learner")
@@ -218,6 +219,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._reseed_if_resumed()
 
+    def on_optimizer_step(self, *_: Any, **__: Any) -> None:
+        self._training.keep_script_rates()  # the scheduler steps next
+
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         if state.global_step == self._resumed_step + 2:  # by now, the loop has completed one iteration
             self._check_wrappers()
@@ -305,12 +309,45 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
     def _add_loss(self, training_step: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
         """Wrap training_step() to sum the micro-batch losses, which the Trainer has already divided by their number."""
+        is_divided = (
+            self._batch_index is not None and self._trainer.args.gradient_accumulation_steps < self._script_accumulation
+        )
+        # A subclass that collects a step's micro-batches itself does so to normalize its loss over them.
+        scales_own_loss = type(self._trainer).get_batch_samples is not Trainer.get_batch_samples
+        if is_divided and not scales_own_loss:
+            training_step = partial(self._as_part_of_whole_step, training_step)
         loss = training_step(*args, **kwargs)
         # A batch whose labels are all masked has a NaN loss, which is no divergence. With this filter, the Trainer
         # waits for the device anyway.
         if not self._trainer.args.logging_nan_inf_filter or loss.isfinite():
             self._loss_sum = loss.detach().float() + (0 if self._loss_sum is None else self._loss_sum)
         return loss
+
+    def _as_part_of_whole_step(
+        self, training_step: Callable[..., Tensor], model: Any, inputs: Any, num_items_in_batch: Any = None
+    ) -> Tensor:
+        """Train on a micro-batch of a divided step, and give the loss and the gradient the scale of a whole step.
+
+        A loss may be divided by the step's tokens, by its micro-batches, or by nothing, as when compute_loss() returns
+        a mean. To be right in each case, a step with 2 of the script's 8 micro-batches reports 8 of them and four times
+        its tokens. Each then contributes what it would alone, and their sum is multiplied by four.
+        """
+        trainer = self._trainer
+        share = trainer.args.gradient_accumulation_steps
+        fetched = len(self._batches)  # fewer than the share at the end of an epoch
+        whole = min(fetched * self._script_accumulation // share, self._epoch_batches)
+        scale: float = whole / fetched
+        trainer.args.gradient_accumulation_steps = self._script_accumulation
+        trainer.current_gradient_accumulation_steps = whole
+        loss = training_step(model, inputs, None if num_items_in_batch is None else num_items_in_batch * scale)
+        trainer.args.gradient_accumulation_steps = share
+        trainer.current_gradient_accumulation_steps = fetched
+        if trainer.accelerator.sync_gradients:
+            held = (each for group in trainer.optimizer.param_groups for each in group["params"])
+            for parameter in {*model.parameters(), *held}:  # clipping also counts those that no optimizer holds
+                if parameter.grad is not None:
+                    parameter.grad.mul_(scale)
+        return loss * scale
 
     def _own_checkpoint(self, checkpoint: Any) -> Any:
         """Return the value of `resume_from_checkpoint` that selects this learner's own checkpoint.

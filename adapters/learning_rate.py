@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import (
     SequentialLR,
 )
 
+from ..common.config import ENDLESS_STEPS
 from ..learner.lr_scaling import find_peak, schedule_fraction
 from ..learner.session import Session
 
@@ -68,7 +69,8 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
         groups = scheduler.optimizer.param_groups
         if advance:
             progress = session.progress
-            step = scheduler_step(progress.fraction)
+            # A time limit would compress an endless schedule into the run, and replay a billion steps of it.
+            step = scheduler_step(progress.exact / steps if steps == ENDLESS_STEPS else progress.fraction)
             scheduled = options_after(step)
             if progress.learners > 1:
                 table, peak = table_and_peak()
@@ -86,6 +88,43 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
 
     set_rates()
     return set_rates
+
+
+class RateWatch:
+    """Notices when a script changes the rates or the groups of a scheduler's optimizer, as in a manual warm-up.
+
+    Args:
+        scheduler: The script's scheduler.
+        period: Optimizer steps per step of the scheduler.
+        ramp: The `Session.ramp` that the current rates include.
+    """
+
+    def __init__(self, scheduler: Any, period: float, ramp: float) -> None:
+        self._optimizer = scheduler.optimizer
+        # Such a scheduler overwrites the script's rates after each step, even without a run.
+        self._discards_changes = period == 1 and isinstance(scheduler, LambdaLR | OneCycleLR)
+        self.record(ramp)
+
+    def record(self, ramp: float) -> None:
+        """Accept the current rates, which the run or the scheduler has set."""
+        self._recorded = self._rates()
+        self._ramp = ramp
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether the script has made a change since record() that outlasts the current step."""
+        if self._discards_changes:
+            return len(self._rates()) != len(self._recorded)
+        return self._rates() != self._recorded  # lists compare by identity first, so no tensor is read
+
+    def undo_ramp(self) -> None:
+        """Remove a late joiner's warm-up from the rates that the script has not set, since schedulers build on them."""
+        for group, recorded in zip(self._optimizer.param_groups, self._recorded, strict=False):
+            if group["lr"] is recorded:
+                group["lr"] /= self._ramp
+
+    def _rates(self) -> list[float | Tensor]:
+        return [group["lr"] for group in self._optimizer.param_groups]
 
 
 def _options(scheduler: Any) -> Callable[[int], Sequence[dict[str, Any]]] | None:

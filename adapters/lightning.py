@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import math
+import os
 import signal
 import sys
 import threading
@@ -11,10 +13,13 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from torch import Tensor
 from torch.torch_version import TorchVersion
 
+from ..common.config import ENDLESS_STEPS, RESTART_VARIABLE
 from ..common.errors import MissingLibrary, SettingError
 from ..common.process import outcome
 from ..learner.arguments import launcher_options
@@ -22,8 +27,9 @@ from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, reseed_order, reseed_workers
 from .output_directory import OutputDirectory
+from .parameters import with_outside_parameters
 from .run_epochs import RunEpochs
-from .training import Training, can_share_rows, copy_number, require_names, unsupported, with_outside_parameters
+from .training import Training, can_share_rows, copy_number, require_names, unsupported
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -43,6 +49,7 @@ _TRAINER_NAMES = (
     "fit_loop._data_fetcher",
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop._should_check_val_fx",
+    "fit_loop.epoch_loop.update_lr_schedulers",
     "fit_loop.epoch_loop.batch_progress.is_last_batch",
     "_logger_connector.metrics",
     "_logger_connector.should_update_logs",
@@ -87,6 +94,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         """Holds the session.global_weights() context during validation. Closing it restores the local weights."""
         self._resuming = ExitStack()
         """Undoes the patches that let fit() resume from a checkpoint beyond its limits, once training begins."""
+        self._data_lock = ExitStack()
+        """Keeps the other copies of `diloco up` from preparing their data until this one has loaded its own."""
+        self._is_scheduling = False
         self._is_validating = self._epoch_is_empty = False
         self._pending, self._steps = PendingTokens([]), 0
         self._script_accumulation = 1
@@ -95,6 +105,21 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         """Set if the run assigns the rows. Epochs and validation then follow the run instead of this learner."""
         self._loaders: Any = None
         """Lightning's CombinedLoader as of the last reseeding, kept to notice when the Trainer reloads its data."""
+
+    def prepare_data_in_turn(self, trainer: Trainer) -> None:
+        """Call the script's prepare_data() hooks once no other copy of `diloco up` is writing or loading the data.
+
+        Unlike the ranks of DDP, every copy calls them, because each may have its own directory.
+        """
+        hooks = [each.prepare_data for each in (trainer.datamodule, trainer.lightning_module) if each is not None]
+        has_own_hook = any(getattr(each, "__qualname__", "") != "DataHooks.prepare_data" for each in hooks)
+        outcomes = os.environ.get(outcome.VARIABLE)
+        if outcomes and has_own_hook and trainer.state.fn == "fit" and trainer.is_global_zero:
+            file = self._data_lock.enter_context(Path(outcomes).with_name("prepare-data.lock").open("a"))
+            fcntl.flock(file, fcntl.LOCK_EX)
+            self._data_lock.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a loader's workers may keep the file open
+        connector = trainer._data_connector  # noqa: SLF001
+        type(connector).prepare_data(connector)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.ckpt_path is not None:
@@ -106,6 +131,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     @outcome.records_errors
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._resuming.close()
+        self._data_lock.close()
         if sum(isinstance(each, DilocoCallback) for each in trainer.callbacks) > 1:
             raise SettingError("this Trainer has two DilocoCallbacks; remove one of them")
         if _callbacks(trainer, "StochasticWeightAveraging"):
@@ -131,7 +157,18 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
         resumed_step = _own_steps(trainer) + self._step_offset if trainer.global_step else 0
-        self._training = training = Training(model, trainer.optimizers, resumed_step, options, can_share=can_share)
+        with _exiting_on_sigterm():
+            if trainer.received_sigterm:
+                sys.exit(128 + signal.SIGTERM)
+            training = Training(
+                model,
+                trainer.optimizers,
+                resumed_step,
+                options,
+                can_share=can_share,
+                trained_later=_finetuned_parameters(trainer),
+            )
+        self._training = training
         self.session, self._limits = training.session, _Limits(trainer)
         self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
         self._epoch_is_empty = False
@@ -140,7 +177,17 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         training.cleanup.callback(setattr, trainer, "accumulate_grad_batches", self._script_accumulation)
         for each in trainer.lr_scheduler_configs:
             period = each.frequency * (1 if each.interval == "step" else epoch_steps)
-            training.follow(each.scheduler, period if pl_module.automatic_optimization else math.inf)
+            is_combined = (
+                sum(other.scheduler.optimizer is each.scheduler.optimizer for other in trainer.lr_scheduler_configs) > 1
+            )
+            training.follow(
+                each.scheduler, period if pl_module.automatic_optimization and not is_combined else math.inf
+            )
+        training.wrap(trainer.fit_loop.epoch_loop, "update_lr_schedulers", partial(self._step_schedulers, trainer))
+        for each in _callbacks(trainer, "BaseFinetuning"):
+            training.wrap(each, "finetune_function", partial(self._finetune, {}))
+        if pl_module.automatic_optimization:
+            _wrap_property(training.cleanup, trainer, "estimated_stepping_batches", self._estimate_steps)
         training.report_copies(trainer.callbacks)
         training.compare_rows(loaders[0])
         if self._reseed(trainer) or any(_has_fresh_workers(each, trainer) for each in self._loaders.flattened):
@@ -174,7 +221,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._steps = trainer.global_step
             if loss is not None:  # Lightning has divided it, by a number that differs between steps and learners
                 loss = loss * trainer.accumulate_grad_batches
-            with self._undivided(trainer):
+            with self._scheduling(trainer):
                 self._training.step(self._pending.take(), loss, batch)
             self._log_run_metrics(trainer)
             if self._epochs is not None and self._training.may_end_epoch and self._epochs.is_epoch_over:
@@ -203,7 +250,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._training.log(trainer._logger_connector.metrics["callback"])  # noqa: SLF001
         if self._is_validating:
             self._limits.restore()
-            with self._undivided(trainer):
+            with self._scheduling(trainer):
                 self._training.set_rates()
             self._continue_or_stop(trainer)
         self._is_validating = False
@@ -251,13 +298,40 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._leave(None)
 
     @contextmanager
-    def _undivided(self, trainer: Trainer) -> Iterator[None]:
-        """Temporarily restore the script's accumulation, for schedules that read `estimated_stepping_batches`."""
+    def _scheduling(self, trainer: Trainer) -> Iterator[None]:
+        """Enclose an update of the rates. Schedules count the script's steps, so they must see the script's length."""
         current = trainer.accumulate_grad_batches
         if self._training.divides_batch:
             trainer.accumulate_grad_batches = self._script_accumulation
-        yield
-        trainer.accumulate_grad_batches = current
+        self._is_scheduling = True
+        try:
+            with self._training.stepping_schedulers():
+                yield
+        finally:
+            self._is_scheduling = False
+            trainer.accumulate_grad_batches = current
+
+    def _step_schedulers(self, trainer: Trainer, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        with self._scheduling(trainer):
+            update(*args, **kwargs)
+
+    def _estimate_steps(self, estimate: Callable[[Trainer], float], trainer: Trainer) -> float:
+        """Return the `estimated_stepping_batches` of which `global_step` is the fraction that the run has completed."""
+        if self._epochs is None or self._is_scheduling:
+            return estimate(trainer)
+        run_step = self._epochs.step
+        if not (run_step and trainer.global_step):
+            return self._epochs.steps
+        return math.ceil(int(trainer.global_step) * self._epochs.steps / run_step)
+
+    def _finetune(
+        self, next_epochs: dict[Any, int], finetune: Callable[..., None], module: Any, epoch: int, optimizer: Any
+    ) -> None:
+        """Show a finetuning callback each of the run's epochs, or a learner that joined late might never unfreeze."""
+        run_epoch = epoch if self._epochs is None else max(epoch, self._epochs.epoch)
+        for each in range(next_epochs.get(optimizer, epoch), run_epoch + 1):
+            finetune(module, each, optimizer)
+            next_epochs[optimizer] = each + 1
 
     def _log_run_metrics(self, trainer: Trainer) -> None:
         """Send the run's metrics to the loggers when they are due. LightningModule.log() would copy them to the GPU."""
@@ -278,17 +352,15 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 each._average_model.module.load_state_dict(trainer.lightning_module.state_dict())  # noqa: SLF001
 
     def _finish(self, *, stopped_early: bool) -> None:
-        with ExitStack() as stack:
-            if threading.current_thread() is threading.main_thread():  # Lightning's handler cannot interrupt a wait
-                previous = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-                stack.callback(signal.signal, signal.SIGTERM, previous)
+        with _exiting_on_sigterm():
             self._training.finish(stopped_early=stopped_early)
 
     def _end(self, trainer: Trainer, on_run_end: Callable[[], None]) -> None:
         """Finish or leave the run, then call all on_train_end hooks through `on_run_end`, and close the session."""
         remaining = [timer.time_remaining() for timer in _callbacks(trainer, "Timer")]
         timed_out = trainer.strategy.broadcast(any(seconds is not None and seconds <= 0 for seconds in remaining))
-        if timed_out and self._training.active:  # max_time limits this job, as a preemption does
+        # max_time limits this job, as a preemption does, unless nothing else would end the run.
+        if timed_out and self._training.active and self._training.script_steps != ENDLESS_STEPS:
             self._training.leave()
         self._finish(stopped_early=trainer.should_stop)
         self._continue_or_stop(trainer)
@@ -368,6 +440,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def _leave(self, error: BaseException | None) -> None:
         self._resuming.close()
+        self._data_lock.close()
         self._global_weights.close()
         self._is_validating = False
         if self.session is not None:
@@ -391,6 +464,14 @@ def install(trainer: Trainer, callback: DilocoCallback) -> None:
         trainer.callbacks.insert(len(trainer.callbacks) - len(_callbacks(trainer, "Checkpoint")), callback)
     if copy_number() > 1:
         _move_loggers(trainer)
+    if copy_number():
+        require_names(package, trainer, ["_data_connector.prepare_data"])
+        trainer._data_connector.prepare_data = partial(callback.prepare_data_in_turn, trainer)  # noqa: SLF001
+    for saver in _callbacks(trainer, "SaveConfigCallback"):  # LightningCLI fails if its saved configuration exists
+        directory = trainer.default_root_dir if trainer.logger is None else trainer.logger.save_dir
+        has_own_directory = copy_number() <= 1 or f"learner-{copy_number()}" in str(directory)
+        saver.save_to_log_dir &= has_own_directory
+        saver.overwrite |= bool(os.environ.get(RESTART_VARIABLE))
 
 
 def _move_loggers(trainer: Trainer) -> None:
@@ -454,6 +535,45 @@ class _Limits:
         self._loop.epoch_loop.min_steps, self._loop.min_epochs = self._min_steps, self._min_epochs
 
 
+@contextmanager
+def _exiting_on_sigterm() -> Iterator[None]:
+    """Let SIGTERM interrupt a wait for the run. Lightning's handler only sets a flag, which its loop reads."""
+    previous = signal.getsignal(signal.SIGTERM)
+    is_waiting = True
+
+    def handle(number: int, frame: Any) -> None:
+        if is_waiting or not callable(previous):
+            sys.exit(128 + number)
+        previous(number, frame)
+
+    if threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGTERM, handle)
+    try:
+        yield
+    finally:
+        is_waiting = False
+        if signal.getsignal(signal.SIGTERM) is handle:  # otherwise, join() has installed a handler that calls this one
+            signal.signal(signal.SIGTERM, previous)
+
+
+def _wrap_property(cleanup: ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Until `cleanup` closes, return `wrapper(getter, owner)` for one object's property. That takes a subclass."""
+    cls = type(owner)
+    members = {name: property(partial(wrapper, getattr(cls, name).fget)), "__module__": cls.__module__}
+    cleanup.callback(setattr, owner, "__class__", cls)
+    owner.__class__ = type(cls.__name__, (cls,), members)
+
+
+def _finetuned_parameters(trainer: Trainer) -> list[Tensor]:
+    """Return the parameters that a finetuning callback may unfreeze. Only BackboneFinetuning says which they are."""
+    callbacks = _callbacks(trainer, "BaseFinetuning")
+    if not callbacks:
+        return []
+    is_only_backbone = all(type(each).__name__ == "BackboneFinetuning" for each in callbacks)
+    module = trainer.lightning_module.backbone if is_only_backbone else trainer.lightning_module
+    return [each for each in module.parameters() if each.is_floating_point()]
+
+
 def _package(trainer: Trainer) -> str:
     return next(name for cls in type(trainer).__mro__ if (name := cls.__module__.partition(".")[0]) in LIBRARIES)
 
@@ -486,7 +606,7 @@ def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:
     if by_epochs < by_steps:
         return {"steps": by_epochs, "epochs": trainer.max_epochs}
     if math.isinf(by_steps):
-        return {"steps": None, "epochs": trainer.max_epochs if trainer.max_epochs > 0 else None}
+        return {"steps": None, "epochs": trainer.max_epochs} if trainer.max_epochs > 0 else {"steps": ENDLESS_STEPS}
     return {"steps": by_steps, "steps_per_epoch": epoch_steps if math.isfinite(epoch_steps) else None}
 
 

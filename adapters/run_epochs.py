@@ -30,6 +30,11 @@ class RunEpochs:
         return round(progress.exact / progress.steps * self.steps)
 
     @property
+    def epoch(self) -> int:
+        """The script's epoch that the trainer's current one stands for, counting from 0."""
+        return self._ended
+
+    @property
     def is_epoch_over(self) -> bool:
         """Whether the run has completed an epoch that the trainer has not ended yet, other than its last."""
         # Evaluating the same global weights again would use up the patience of early stopping.

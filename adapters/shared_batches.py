@@ -25,6 +25,8 @@ from .batches import SEEDS, samplers_of
 
 MAX_INDICES = 5_000_000
 """Larger epochs are not listed. An index takes about 40 bytes, and two epochs are kept."""
+ROTATION = (5**0.5 - 1) / 2
+"""The fraction by which each epoch is rotated against the previous one. The golden ratio spreads them most evenly."""
 
 
 class SharedBatches:
@@ -38,10 +40,16 @@ class SharedBatches:
         queue: The learner's assigned positions.
         positions: The number of positions in an epoch.
         run_seed: Seeds the order that all learners share.
+
+    Attributes:
+        rotates_epochs: Whether each epoch starts at a different batch. Learners are often whole epochs apart, so with a
+            sampler that does not shuffle, they would otherwise train on the same batch at the same time. Set it before
+            iterating, to the same value on all learners.
     """
 
     def __init__(self, original: Any, queue: RowQueue, positions: int, run_seed: int) -> None:
         self._original, self._queue, self._positions, self._run_seed = original, queue, positions, run_seed
+        self.rotates_epochs = False
         self._length = len(original)
         self._chain = [original, *samplers_of(original)]
         self._block = max(getattr(each, "repeat_count", 1) for each in self._chain)
@@ -128,7 +136,11 @@ class SharedBatches:
             # A sampler may refill one list for each batch. With packing, the number of batches varies by epoch.
             batches = list(map(copy, islice(self._original, 2 * self._length)))
         is_endless = len(batches) == 2 * self._length
-        return batches[: self._length] if is_endless else batches
+        if is_endless:
+            batches = batches[: self._length]
+        blocks = len(batches) // self._block
+        first = int(epoch * ROTATION % 1 * blocks) if self.rotates_epochs else 0
+        return batches[first * self._block : blocks * self._block] + batches[: first * self._block]
 
 
 @contextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib import import_module
@@ -15,17 +15,18 @@ import torch
 from torch import Tensor, distributed, nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from ..common.config import COPY_VARIABLE
+from ..common.config import COPY_VARIABLE, ENDLESS_STEPS
 from ..common.errors import RunStopped, SettingError
+from ..common.printable import first_names
 from ..common.process import outcome
 from ..learner.arguments import check_first_training, launcher_options
 from ..learner.checks.training_checks import sample_of
 from ..learner.model.optimizer_groups import Optimizers, as_list
-from ..learner.model.tensors import WithParameters
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
 from .batches import count_rows, is_stream, limit_prefetch, main_input, plain_batch_sampler, reseed_process
-from .learning_rate import follow_run
+from .learning_rate import RateWatch, follow_run
+from .parameters import placeholder_for, requiring_grad, without_optimizer
 from .shared_batches import MAX_INDICES, SharedBatches
 
 
@@ -62,21 +63,6 @@ def require_names(library: str, owner: object, names: Iterable[str]) -> None:
             raise unsupported(library, f"its {type(owner).__name__} has no {name}") from None
 
 
-def with_outside_parameters(model: nn.Module, optimizer: Optimizers, trainer: Any) -> nn.Module:
-    """Return `model` together with the parameters that the optimizer trains outside it, such as a loss's weights."""
-    inside = set(model.parameters())
-    held = (tensor for each in as_list(optimizer) for group in each.param_groups for tensor in group["params"])
-    outside = [each for each in held if isinstance(each, nn.Parameter) and each.requires_grad and each not in inside]
-    if not outside:
-        return model
-    names: dict[Tensor, str] = {}
-    for attribute, value in vars(trainer).items():
-        if isinstance(value, nn.Module):
-            names |= {parameter: name for name, parameter in value.named_parameters(attribute)}
-    named = {f"trainer.{names.get(each, f'parameter_{index}')}": each for index, each in enumerate(outside)}
-    return WithParameters(model, named)
-
-
 class Training:
     """A session, and the changes to a trainer that last as long as the session does.
 
@@ -86,11 +72,19 @@ class Training:
         resumed_step: The `script_step` of the checkpoint that the trainer has loaded, or 0.
         options: Keyword arguments for join(), including the script's length in `steps`, and those of the callback.
         can_share: The result of can_share_rows(). If False, the trainer keeps its `max_steps` and its accumulation.
+        trained_later: Parameters that the script may unfreeze and add to an optimizer during training.
     """
 
     @outcome.records_errors
     def __init__(
-        self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any], *, can_share: bool
+        self,
+        model: nn.Module,
+        optimizer: Optimizers,
+        resumed_step: int,
+        options: dict[str, Any],
+        *,
+        can_share: bool,
+        trained_later: Collection[Tensor] = (),
     ) -> None:
         self._model, options = model, options | launcher_options()
         self._stops_run: bool = options.pop("stop_run")
@@ -105,7 +99,13 @@ class Training:
         self._shared_batches: SharedBatches | None = None
         self._copy = copy_number()
         check_first_training(options["address"])
-        self.session = session = join(model, optimizer, **options)
+        unheld = without_optimizer(model, optimizer)
+        added_later = unheld.keys() & trained_later
+        untrained = {each: name for each, name in unheld.items() if each.requires_grad and each not in added_later}
+        with requiring_grad(untrained, value=False), requiring_grad(trained_later, value=True):
+            session = join(model, [*as_list(optimizer), *placeholder_for(added_later)], **options)
+        self.session = session
+        session._checks.allow_without_optimizer([*untrained, *added_later])  # noqa: SLF001
         self._warnings = session._warnings  # noqa: SLF001
         self._warnings.rewordings = _FOR_TRAINERS
         self.called: set[str] = set()
@@ -113,12 +113,15 @@ class Training:
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""
         self._sampler_cleanup = self.cleanup.enter_context(ExitStack())
-        self.script_steps: int = options["steps"] or session.progress.steps
-        self._schedules: list[Callable[..., None]] = []
+        has_length = options["steps"] not in (None, ENDLESS_STEPS)
+        self.script_steps: int = options["steps"] if has_length else session.progress.steps
+        self._schedules: dict[RateWatch, Callable[..., None]] = {}
         self._has_scheduler = False
         self._dataset_size: int | None = options["dataset_size"]
         self._left = False
         reseed_process(session.data_seed)
+        if untrained:
+            self.warn("parameters_not_trained", _UNTRAINED.format(first_names(list(untrained.values()))))
         has_merged = any(session.versions)
         is_continuation = session.settings.start_step > 0
         lacks_local_tensors = bool(options.get("local")) and (has_merged or is_continuation) and not resumed_step
@@ -140,6 +143,8 @@ class Training:
     @property
     def script_step(self) -> int:
         """The run's progress in the script's steps, for checkpoints. Unlike a fraction, it also fits a longer job."""
+        if self.script_steps == ENDLESS_STEPS:  # under --max-time, the fraction is that of the time
+            return self.session.progress.step
         fraction = self.session.progress.fraction
         last_step = self.script_steps if fraction == 1 else self.script_steps - 1
         return min(round(fraction * self.script_steps), last_step)
@@ -162,13 +167,29 @@ class Training:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
         self._has_scheduler = True
         if (set_rates := follow_run(scheduler, self.session, self.script_steps, period)) is not None:
-            self._schedules.append(set_rates)
+            self._schedules[RateWatch(scheduler, period, self.session.ramp)] = set_rates
         else:
             self.warn("schedule_is_local", _LOCAL_SCHEDULE.format(type(scheduler).__name__))
 
     def set_rates(self, *, advance: bool = True) -> None:
-        for set_rates in self._schedules:
+        for watch, set_rates in self._schedules.items():
             set_rates(advance=advance)
+            watch.record(self.session.ramp)
+
+    def keep_script_rates(self) -> None:
+        """Stop following each schedule whose rates the script has changed itself, or they would be overwritten."""
+        for watch in [each for each in self._schedules if each.has_changed]:
+            del self._schedules[watch]
+            watch.undo_ramp()
+            self.warn("schedule_is_local", _OWN_RATE)
+
+    @contextmanager
+    def stepping_schedulers(self) -> Iterator[None]:
+        """Enclose a step of the trainer's schedulers, to tell their changes to the rates from the script's."""
+        self.keep_script_rates()
+        yield
+        for watch in self._schedules:
+            watch.record(self.session.ramp)
 
     def compare_rows(self, loader: Any) -> None:
         """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
@@ -215,11 +236,13 @@ class Training:
             return False
         original = getattr(base, name)
         shared = SharedBatches(original, queue, job.rows or round(job.total / job.epochs), session.settings.seed)
-        of_ranks = [(len(shared), shared.checksum())]
+        heartbeat = session._link.mailbox.heartbeat  # noqa: SLF001 - only the first rank has one
+        of_ranks = [(len(shared), shared.checksum(), heartbeat.initial_learners if heartbeat else 0)]
         if (group := session._lockstep.group) is not None:  # noqa: SLF001
             of_ranks *= group.size()
             distributed.all_gather_object(of_ranks, of_ranks[0], group)
-        lengths, checksums = map(set, zip(*of_ranks, strict=True))
+        lengths, checksums, initial_learners = map(set, zip(*of_ranks, strict=True))
+        shared.rotates_epochs = max(initial_learners) > 1
         # Ranks that differ only by their random seeds would all get the same batches.
         is_split_evenly = len(lengths) == 1 and len(checksums) == session.data_world_size
         if None in checksums or not is_split_evenly:
@@ -359,6 +382,14 @@ _FOR_TRAINERS = {
 _LOCAL_SCHEDULE = (
     "{} follows this learner's own steps instead of the run, so learners that joined at different times use different "
     "learning rates; use a schedule that depends only on the step, and let the trainer step it"
+)
+_OWN_RATE = (
+    "the script sets learning rates beside its scheduler, so both are left as they are, and count this learner's own "
+    "steps or epochs; to make them follow the run, express the whole schedule as one scheduler, such as a LambdaLR"
+)
+_UNTRAINED = (
+    "no optimizer holds {}, so the run treats them as frozen although they require gradients; add them to the "
+    "optimizer before training, or set requires_grad=False"
 )
 _STREAM = (
     "the run cannot divide a stream, so the learners read it independently, may repeat each other's rows, and end no "

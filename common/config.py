@@ -31,6 +31,8 @@ MESSAGE_BYTES = CHUNK_BYTES + 2**16
 MAX_FRAGMENTS = 16_384
 """Maximum number of fragments in a plan. A learner's heartbeat takes 35 bytes for each, and must fit in a message."""
 MAX_STEPS = 2**40
+ENDLESS_STEPS = 10**9
+"""The length of a script that sets no limit, and trains until it is stopped."""
 MAX_EPOCHS = 10_000
 MAX_ACCUMULATION_STEPS = 2**32
 MAX_TIME_SECONDS = 10**9
@@ -132,6 +134,8 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
 (arXiv 2311.08105). The first paper gives no values for the outer optimizer, so they are DiLoCo's.
 docs/method/departures.md lists the remaining differences."""
 ENV_PREFIX = "DILOCO_"
+RESTART_VARIABLE = "DECOUPLED_DILOCO_RESTARTED"
+"""Set by `diloco up` for a copy of the command that continues a run, and may find its own earlier files."""
 COPY_VARIABLE = "DILOCO_COPY"
 """The variable that holds the 1-based index of a copy started by `diloco up -- COMMAND`."""
 INVITATION_VARIABLE = "DILOCO_INVITATION"
@@ -410,6 +414,8 @@ class ScriptLength(NamedTuple):
 
     def describe(self, steps: int, learners: int) -> str:
         """Describe a run of this script that has `steps` global steps and starts with `learners` learners."""
+        if steps == ENDLESS_STEPS:
+            return "the script sets no length, so the run continues until the script or `diloco stop` ends it"
         passes, data = steps * self.passes_per_step(learners), "the" if self.shared_data else "a learner's own"
         noun = "learners" if learners > 1 else "learner"
         text = f"the run has {steps} global steps and started with {learners} {noun}"

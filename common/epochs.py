@@ -114,6 +114,8 @@ class Job(NamedTuple):
             text = f"the run has {work}, which any learners that join will share"
         else:
             text = f"{learners} learners share {work}, about {steps} steps each"
+            if divides_steps:
+                text += f", so a counter such as global_step ends near {steps}"
         if divides_batch:
             text += (
                 f"; they divide each step's batch by their speeds, into at most {self.accumulation_steps} parts "

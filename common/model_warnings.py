@@ -19,6 +19,7 @@ LEARNER_WARNINGS = {
     "no_tokens": "Steps had no tokens",
     "not_finite": "A loss was not finite",
     "optimizer_copies_weights": "The optimizer keeps its own weights",
+    "parameters_not_trained": "Parameters have no optimizer",
     "parameters_stand_still": "Parameters do not change",
     "rate_is_local": "The learning rate does not follow the run",
     "rows_miscounted": "The length of an epoch is wrong",

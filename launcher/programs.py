@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ..common.config import COPY_VARIABLE, FIRST_LEARNER, flag, variable
+from ..common.config import COPY_VARIABLE, FIRST_LEARNER, RESTART_VARIABLE, flag, variable
 from ..common.net.sockets import Address
 from ..common.process import outcome
 from ..common.process.limits import usable_cores
@@ -117,6 +117,7 @@ def _built_in_learner(prepared: Prepared, name: str, device: str) -> Program:
 
 def _launch_script(prepared: Prepared, command: Command, name: str, gpus: list[str]) -> subprocess.Popen[bytes]:
     config, outcomes = prepared.config, outcomes_folder(prepared.folder, name)
+    is_restart = outcome.has_joined(outcomes) or prepared.folder.has_merged()
     shutil.rmtree(outcomes, ignore_errors=True)  # those of the previous start
     with suppress(OSError):  # on a full disk, only the script's own exit code is available
         outcomes.mkdir(parents=True)
@@ -125,6 +126,7 @@ def _launch_script(prepared: Prepared, command: Command, name: str, gpus: list[s
         variable("run"): prepared.setup.settings.run,
         variable("name"): name,
         COPY_VARIABLE: str(learner_names(prepared).index(name) + 1),
+        RESTART_VARIABLE: "1" if is_restart else "",
         outcome.VARIABLE: str(outcomes),
         "PYTHONUNBUFFERED": "1",
         "OMP_WAIT_POLICY": os.environ.get("OMP_WAIT_POLICY", "PASSIVE"),

@@ -10,7 +10,15 @@ from numbers import Integral, Real
 import torch
 from torch import Tensor
 
-from ..common.config import MAX_ACCUMULATION_STEPS, MAX_DATASET_SIZE, MAX_STEPS, RunSettings, ScriptLength, variable
+from ..common.config import (
+    ENDLESS_STEPS,
+    MAX_ACCUMULATION_STEPS,
+    MAX_DATASET_SIZE,
+    MAX_STEPS,
+    RunSettings,
+    ScriptLength,
+    variable,
+)
 from ..common.durations import format_duration
 from ..common.epochs import Job, round_up
 from ..common.errors import SettingError
@@ -118,7 +126,7 @@ def announce_length(
                 "follows the run's progress is stretched"
             )
             log.info("schedule_scaled", learner=learner, message=message)
-        elif heartbeat.steps != own:
+        elif own not in (heartbeat.steps, ENDLESS_STEPS):
             message = (
                 f"this script implies {own} global steps, but the run has {heartbeat.steps}; the run's length "
                 "applies, and a schedule that follows the run's progress is scaled to it"

@@ -40,6 +40,11 @@ class ModelCheck:
         ]
         self._remember()
 
+    def allow_gradients(self, parameters: Iterable[Tensor]) -> None:
+        """Accept that these parameters require gradients, even if the run treats them as frozen."""
+        allowed = set(parameters)
+        self._frozen_names = {name for name in self._frozen_names if self._named[name][0] not in allowed}
+
     def check(self) -> None:
         """Raise a SettingError that names the change, if the model's structure has changed."""
         if self._state() != self._remembered:

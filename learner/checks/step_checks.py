@@ -5,6 +5,8 @@ A change that only this learner would train raises an error. A probable mistake 
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import torch
 
 from ...common.errors import SettingError
@@ -81,6 +83,12 @@ class StepChecks:
         self._rates = LearningRateCheck() if in_mid_run and self.optimizers.watches else None
         self._warned: set[str] = set()
         self._calls_after_end = 0
+
+    def allow_without_optimizer(self, parameters: Collection[torch.Tensor]) -> None:
+        """Accept that these parameters require gradients although no optimizer holds them."""
+        self._model.allow_gradients(parameters)
+        allowed = set(parameters)
+        self._trained = [entry for entry in self._trained if entry.tensor not in allowed]
 
     def begin_call(self, tokens: int, now: float) -> int | None:
         """Run the checks at the start of session.step(). Return the completed step's tokens, or None without a step.

@@ -59,14 +59,18 @@ class TrainedTensors:
         """Entries by the id of each parameter and buffer. They keep the tensors alive, so the ids stay unique."""
         self._trained: set[int] = set()
         """Ids of the tensors that an optimizer steps: parameters, or their masters."""
+        self._frozen: set[int] = set()
         for entry in entries:
             self._entry_of.update((id(tensor), entry) for tensor in entry.objects)
             if entry.kind == "trainable":
                 self._trained.update(id(source) for source in entry.sources)
+            elif entry.kind == "frozen":
+                self._frozen.update(id(tensor) for tensor in entry.objects)
 
     def any_in(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether the optimizer updates at least one trained tensor."""
-        return any(id(tensor) in self._trained for group in optimizer.param_groups for tensor in group["params"])
+        """Return whether the optimizer updates at least one trained tensor, or one that the run treats as frozen."""
+        held = (tensor for group in optimizer.param_groups for tensor in group["params"])
+        return any(id(each) in self._trained or (id(each) in self._frozen and each.requires_grad) for each in held)
 
     def problem_in(self, optimizer: torch.optim.Optimizer) -> str | None:
         """Return an error message if the optimizer would update a tensor that the run does not train, or None."""

@@ -14,7 +14,7 @@ import torch
 from decoupled_diloco.adapters.shared_batches import SharedBatches
 from decoupled_diloco.common.epochs import Job, JobState, Range
 from decoupled_diloco.learner.state.row_queue import Assignment, RowQueue
-from torch.utils.data import BatchSampler, RandomSampler
+from torch.utils.data import BatchSampler, RandomSampler, SubsetRandomSampler
 
 ROWS = 50
 
@@ -44,12 +44,27 @@ class Endless(Packs):
         return ([row] for row in itertools.cycle(range(ROWS)))
 
 
+class OnePerDataset:
+    """Like the samplers of sentence-transformers, it keeps a list of others, which have their own generators."""
+
+    def __init__(self) -> None:
+        parts = (SubsetRandomSampler(rows, torch.Generator()) for rows in (range(30), range(30, ROWS)))
+        self.batch_samplers = [BatchSampler(part, 4, drop_last=False) for part in parts]
+
+    def __len__(self) -> int:
+        return sum(map(len, self.batch_samplers))
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return itertools.chain(*self.batch_samplers)
+
+
 def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
     """Return the batches that a learner trains on until it has completed its positions."""
     queue, batches = RowQueue(), []
     queue.assign(Assignment(Job(ROWS, 2, 2 * ROWS, 26), JobState(0, 0, 2, 1), 2, ranges))
     shared = SharedBatches(sampler, queue, ROWS, run_seed=0)
     assert shared.checksum() is not None
+    shared.rotates_epochs = True
     while not queue.is_exhausted:
         for batch, _ in itertools.pairwise(itertools.chain(shared, [[]])):  # reads one batch ahead
             batches.append(batch)
@@ -70,14 +85,23 @@ def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
         (Packs, 1),
         (lambda: Packs(repeat_count=6), 6),
         (Endless, 1),
+        (OnePerDataset, 1),
     ],
-    ids=["shuffled", "more batches than rows", "packed", "in blocks", "endless"],
+    ids=["shuffled", "more batches than rows", "packed", "in blocks", "endless", "several datasets"],
 )
 def test_each_batch_is_trained_once_wherever_the_assignments_end(
     sampler: Callable[[], Any], visits: int, cut: int
 ) -> None:
     batches = train(sampler(), ((0, cut), (80, 100))) + train(sampler(), ((cut, 80),))
     assert sorted(row for batch in batches for row in batch) == sorted(2 * visits * list(range(ROWS)))
+
+
+def test_learners_that_are_an_epoch_apart_get_different_batches_without_shuffling() -> None:
+    sampler = BatchSampler(range(ROWS), 2, drop_last=False)
+    first = train(sampler, ((0, ROWS),))
+    second = train(sampler, ((ROWS, 2 * ROWS),))
+    assert first == list(sampler)
+    assert all(one != other for one, other in zip(first, second, strict=True))
 
 
 def test_blocks_stay_whole() -> None:
