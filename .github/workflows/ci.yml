@@ -16,12 +16,12 @@ jobs:
   make:
     name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: ${{ matrix.target == 'test-extras' && 120 || 45 }}
     strategy:
       fail-fast: false
       matrix:
         # The targets of .ci/run, and longer ones.
-        target: [check, docs, test, test-slow, test-fuzz, test-network, test-tools, test-storage, test-helm, test-alerts, test-browser, test-wheel, test-compose, test-extras-smoke, test-gpu-smoke]
+        target: [check, docs, test, test-slow, test-fuzz, test-network, test-tools, test-storage, test-helm, test-alerts, test-browser, test-wheel, test-compose, test-extras, test-gpu-smoke]
     env:
       # The default build of PyTorch includes several GB of CUDA libraries.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
