@@ -105,8 +105,8 @@ class Training:
         with requiring_grad(untrained, value=False), requiring_grad(trained_later, value=True):
             session = join(model, [*as_list(optimizer), *placeholder_for(added_later)], **options)
         self.session = session
-        session._checks.allow_without_optimizer([*untrained, *added_later])  # noqa: SLF001
-        self._warnings = session._warnings  # noqa: SLF001
+        session.adapter.allow_without_optimizer([*untrained, *added_later])
+        self._warnings = session.adapter.warnings
         self._warnings.rewordings = _FOR_TRAINERS
         self.called: set[str] = set()
         """The names of the wrapped methods that the trainer has called."""
@@ -152,7 +152,7 @@ class Training:
     @property
     def divides_batch(self) -> bool:
         """Whether the trainer must take its gradient accumulation from the session."""
-        return self.session._link.mailbox.rows.divides_batch  # noqa: SLF001
+        return self.session.adapter.rows.divides_batch
 
     def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
         """Until close(), call `wrapper(original, ...)` in place of one object's method."""
@@ -195,7 +195,7 @@ class Training:
         """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
         self._may_repeat_stream = self._has_shared_data and is_stream(loader)
         if count_rows([loader]) and not isinstance(loader.dataset, IterableDataset):
-            self.session._compare_rows(loader.dataset, loader)  # noqa: SLF001
+            self.session.adapter.compare_rows(loader.dataset, loader)
 
     def share_rows(self, loader: Any) -> bool:
         """Until close(), make `loader` read the rows that the run assigns to this learner.
@@ -210,7 +210,7 @@ class Training:
         is_shared = self._share_shuffled_rows(loader) or self._share_batches(loader)
         if is_shared:
             limit_prefetch(loader, self._sampler_cleanup)
-            self.session._count_micro_batches(len(loader))  # noqa: SLF001
+            self.session.adapter.declare_micro_batches(len(loader))
         return is_shared
 
     def _share_shuffled_rows(self, loader: Any) -> bool:
@@ -226,7 +226,8 @@ class Training:
 
     def _share_batches(self, loader: Any) -> bool:
         """Make the loader read the assigned part of its own sampler's batches."""
-        session, queue = self.session, self.session._link.mailbox.rows  # noqa: SLF001
+        session = self.session
+        queue = session.adapter.rows
         base = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
         is_read_by_one_rank = type(loader).__name__ == "DataLoaderDispatcher"
         if queue.assignment is None or is_read_by_one_rank or not _can_list(base):
@@ -236,21 +237,16 @@ class Training:
             return False
         original = getattr(base, name)
         shared = SharedBatches(original, queue, job.rows or round(job.total / job.epochs), session.settings.seed)
-        heartbeat = session._link.mailbox.heartbeat  # noqa: SLF001 - only the first rank has one
-        of_ranks = [(len(shared), shared.checksum(), heartbeat.initial_learners if heartbeat else 0)]
-        if (group := session._lockstep.group) is not None:  # noqa: SLF001
-            of_ranks *= group.size()
-            distributed.all_gather_object(of_ranks, of_ranks[0], group)
-        lengths, checksums, initial_learners = map(set, zip(*of_ranks, strict=True))
-        shared.rotates_epochs = max(initial_learners) > 1
+        shared.rotates_epochs = session.adapter.initial_learners() > 1
+        of_ranks = session.adapter.gather((len(shared), shared.checksum()))
+        lengths, checksums = map(set, zip(*of_ranks, strict=True))
         # Ranks that differ only by their random seeds would all get the same batches.
         is_split_evenly = len(lengths) == 1 and len(checksums) == session.data_world_size
         if None in checksums or not is_split_evenly:
             return False
         self._sampler_cleanup.callback(vars(base).update, {name: original})
         vars(base)[name] = self._shared_batches = shared  # DataLoader forbids an ordinary assignment
-        queue.order = queue.order or of_ranks[0][1] or 0
-        session._sharing.uses_sampler = True  # noqa: SLF001
+        session.adapter.declare_sampler(of_ranks[0][1] or 0)
         return True
 
     def count_batches(self, count: int) -> None:

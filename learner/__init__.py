@@ -1,6 +1,7 @@
 """The learner: a training script's session with a run, and its network thread.
 
 public API         session.py, observer.py
+for adapters       adapter_interface.py
 joining            arguments.py, length.py, open_sessions.py
 each step          step_recorder.py and checks/, then boundaries.py, exchange.py and tape.py
 shared epochs      sampler.py, lr_scaling.py

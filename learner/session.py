@@ -20,7 +20,6 @@ Training ends in one of these ways, and close() or abort() then tells the syncer
 
 from __future__ import annotations
 
-import math
 import os
 import signal
 import threading
@@ -46,12 +45,12 @@ from ..common.run.folder import Setup
 from ..common.tensors.device import HostThrottle
 from ..common.tensors.fragments import MergeKind, Plan
 from ..common.units import size
+from .adapter_interface import AdapterInterface
 from .arguments import check_first_training, names_a_run, resolve_target, with_launcher_options, with_leading_address
 from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
 from .checks.loaded_weights import LoadedWeights
 from .checks.model_warnings import ModelWarnings
-from .checks.row_sample import sample_rows
 from .checks.shared_epochs import SharingCheck
 from .checks.site_buffers import SiteBufferCheck
 from .checks.step_checks import StepChecks
@@ -308,7 +307,7 @@ def join(
     # No warning for a late joiner that loaded the run's initial checkpoint: it loses nothing.
     is_superseded = any(session.versions) and loaded.id == joined.weights_id
     is_first_rank = mesh is None or mesh.rank == 0
-    warnings = session._warnings  # noqa: SLF001
+    warnings = session.adapter.warnings
     if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
         is_in_mid_job = any(session.versions) or session.settings.start_step > 0
         if is_in_mid_job:  # most likely a learner that resumes, which does not concern the summary
@@ -335,6 +334,7 @@ class Session:
         name: The learner's name.
         run: The run's name.
         settings: The run's settings, as sent by the syncer.
+        adapter: Further operations for the adapters of training frameworks (see docs/method/extending.md).
     """
 
     def __init__(
@@ -368,7 +368,6 @@ class Session:
         adoption = AdoptionCheck(max(local_model.sources(joined.plan.fragments[0]), key=Tensor.numel))
         self._exchange = ModelExchange(link.mailbox, joined, local_model, Counters(link.me.who, joined.plan.P))
         self._warnings = ModelWarnings(self.name, link.mailbox.metrics)
-        self._has_compared_rows = False
         buffers = SiteBufferCheck(link.me.who, local_model, joined, self._warnings, shared_data=link.me.shares_data)
         self._load_global_model(joined)
         buffers.joined()
@@ -392,6 +391,7 @@ class Session:
         )
         self._sharing = SharingCheck(self.name, self._warnings, is_first_rank=group is None or group.rank() == 0)
         self._recorder = StepRecorder(link, self._exchange.counters, self._checks)
+        self.adapter = AdapterInterface(link, self._lockstep, self._checks, self._sharing, self._recorder)
         self._boundaries = BoundaryHandler(
             link,
             self._lockstep,
@@ -595,7 +595,7 @@ class Session:
         queue, length = self._link.mailbox.rows, self._link.me.length or ScriptLength()
         is_shared = shares_rows(len(dataset), length, queue.assignment.job if queue.assignment else None)
         self._sharing.uses_sampler = is_shared
-        self._compare_rows(dataset)
+        self.adapter.compare_rows(dataset)
         return RunSampler(
             len(dataset),
             queue if is_shared else None,
@@ -924,21 +924,6 @@ class Session:
             yield
         finally:
             self._exchange.local_model.load_public(vectors)
-
-    def _compare_rows(self, dataset: Sized, loader: object = None) -> None:
-        """Send the run the fingerprints of a few rows of the session's first dataset. `loader` reads it, if known."""
-        if self._has_compared_rows or not self._link.me.shares_data:
-            return
-        self._has_compared_rows, began_at = True, self._link.now()
-        if (sample := sample_rows(dataset, loader)) is not None:
-            self._link.mailbox.metrics.put_row_sample(sample)
-            self._link.wake()
-        self._recorder.timer.leave_out_wait(self._link.now() - began_at)
-
-    def _count_micro_batches(self, per_epoch: int) -> None:
-        """Declare the micro-batches in an epoch, so that shares of the batch allow for its short last step."""
-        rows = self._link.mailbox.rows
-        rows.mean_accumulation = per_epoch / math.ceil(per_epoch / rows.accumulation_steps)
 
     def _load_global_model(self, joined: Joined) -> None:
         if replaced := self._exchange.begin(joined):

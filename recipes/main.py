@@ -124,7 +124,7 @@ def main(
     else:
         with session:
             if work.data.warning:
-                session._warnings.warn("data_warning", work.data.warning)  # noqa: SLF001
+                session.adapter.warnings.warn("data_warning", work.data.warning)
             batches = saved.restore(session, work, config.tape)
             try:
                 train(
@@ -193,7 +193,7 @@ def train(
 
 def _assigned_batches(session: Session, examples: Examples) -> Iterator[Batch]:
     sampler = session.sampler(range(examples.count))
-    session._count_micro_batches(examples.count)  # noqa: SLF001
+    session.adapter.declare_micro_batches(examples.count)
     while True:
         epoch = iter(sampler)
         while rows := list(islice(epoch, session.accumulation_steps())):
