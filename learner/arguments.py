@@ -1,4 +1,4 @@
-"""Resolves the arguments of join() that select the run: the optional leading address, and environment defaults."""
+"""Resolves the arguments of join() that select the run, and their defaults from the environment."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from difflib import get_close_matches
 from functools import wraps
 from inspect import signature
-from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from ..common.config import DEFAULT_PORT, JOIN_OPTIONS_VARIABLE, variable
 from ..common.errors import SettingError
@@ -17,29 +17,7 @@ from ..common.process import outcome
 from ..common.redaction import KeySource, is_invitation, key_source
 
 P = ParamSpec("P")
-R_co = TypeVar("R_co", covariant=True)
-
-
-class WithLeadingAddress(Protocol[P, R_co]):
-    """A function whose keyword argument `address` may also be passed as the first positional argument."""
-
-    @overload
-    def __call__(self, leading_address: str | Sequence[str] | None, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
-    @overload
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
-
-
-def with_leading_address(function: Callable[P, R_co]) -> WithLeadingAddress[P, R_co]:
-    """Decorator that turns `function(address, ...)` into `function(..., address=address)`."""
-    untyped: Callable[..., Any] = function
-
-    @wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        if args and _is_address(args[0]):
-            return untyped(*args[1:], address=args[0], **kwargs)
-        return untyped(*args, **kwargs)
-
-    return cast("WithLeadingAddress[P, R_co]", call)
+R = TypeVar("R")
 
 
 def launcher_options() -> dict[str, Any]:
@@ -47,7 +25,7 @@ def launcher_options() -> dict[str, Any]:
     return dict(json.loads(os.environ.get(JOIN_OPTIONS_VARIABLE) or "{}"))
 
 
-def with_launcher_options(function: Callable[P, R_co]) -> Callable[P, R_co]:
+def with_launcher_options(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate join() so that options from the launcher's command line override the script's arguments."""
     untyped: Callable[..., Any] = function
 
@@ -85,12 +63,6 @@ def check_first_training(address: str | Sequence[str] | None) -> None:
 def names_a_run(address: str | Sequence[str] | None) -> bool:
     """Return whether there is a run to join, that is, whether `address` or the environment names a broker."""
     return address is not None or _default_address() is not None
-
-
-def _is_address(value: object) -> bool:
-    if isinstance(value, list | tuple):
-        return all(isinstance(each, str) for each in value)
-    return isinstance(value, str | None)
 
 
 class Target(NamedTuple):

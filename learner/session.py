@@ -46,7 +46,7 @@ from ..common.tensors.device import HostThrottle
 from ..common.tensors.fragments import MergeKind, Plan
 from ..common.units import size
 from .adapter_interface import AdapterInterface
-from .arguments import check_first_training, names_a_run, resolve_target, with_launcher_options, with_leading_address
+from .arguments import check_first_training, names_a_run, resolve_target, with_launcher_options
 from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
 from .checks.loaded_weights import LoadedWeights
@@ -105,7 +105,6 @@ GRACE_SECONDS = 3.0
 """Extra time that close() may take after its upload deadline, to let the sockets linger."""
 
 
-@with_leading_address
 @outcome.records_errors
 @with_launcher_options
 @outside_inference_mode
@@ -161,7 +160,6 @@ def join(
         address: The broker's address, tcp://HOST:PORT, or an invitation, which also supplies the key. Defaults to
             DILOCO_BROKER, which `diloco up -- COMMAND` sets, or else to DILOCO_INVITATION.
             With several addresses (a list or a comma-separated string), the learner uses the leading syncer's broker.
-            The address may also be passed first: `join(address, model, optimizer)`.
         name: The learner's name, [a-z0-9-]. Defaults to DILOCO_NAME, or else to the key's name, the host name and
             four random characters.
         run: The run's name. Defaults to DILOCO_RUN, the key's run, or else the only run on the broker.

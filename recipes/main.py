@@ -100,9 +100,9 @@ def main(
         # This includes LoRA, because the small frozen tensors are uploaded with the adapter.
         has_own_weights = bool(local.model) and not work.settings.from_scratch
         session = join(
-            config.broker,
             model,
             optimizers,
+            address=config.broker,
             name=config.name,
             run=heartbeat.run,
             **declared_length(settings, work, examples),

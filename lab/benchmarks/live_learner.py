@@ -111,7 +111,7 @@ class LiveLearner:
         self.extra_seconds = plan.slow_ms / 1000 if name == f"learner-{plan.learners - 1}" else 0.0
 
     def join(self, name: str = "") -> Session:
-        return join(self.address, self.model, self.optimizer, name=name or self.name)
+        return join(self.model, self.optimizer, address=self.address, name=name or self.name)
 
     # --- loops -------------------------------------------------------------------------------------------------------
     def sync(self) -> None:

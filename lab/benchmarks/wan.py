@@ -148,7 +148,7 @@ def _learn(folder: str, name: str, port: str, *numbers: str) -> None:
     reporter.meet(f"join-{name}")
     finished = False
     while not finished:  # a preempted learner hands in its last deltas and rejoins at once
-        with join(f"tcp://127.0.0.1:{port}", model, None, name=name) as session:
+        with join(model, None, address=f"tcp://127.0.0.1:{port}", name=name) as session:
             reporter.meet("joined")
             while not session.finished and session.local_steps < (life_steps or math.inf):
                 time.sleep(step_seconds * random.uniform(0.95, 1.05))

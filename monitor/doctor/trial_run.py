@@ -70,7 +70,7 @@ def train(device: torch.device) -> str:
         return nn.functional.mse_loss(model(inputs), inputs.sum(1, keepdim=True))
 
     before = loss().item()
-    with local_hub() as address, join(address, model, optimizer, name="doctor", run=SETTINGS.run) as session:
+    with local_hub() as address, join(model, optimizer, address=address, name="doctor", run=SETTINGS.run) as session:
         while not session.finished:
             optimizer.zero_grad()
             torch.autograd.backward(latest := loss())

@@ -28,7 +28,7 @@ def train(address: str, rounds: Lockstep, *, prepared: bool) -> tuple[int, int]:
     accelerator: Any = Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATED, mixed_precision="bf16")
     if prepared:
         model, optimizer, batches = accelerator.prepare(model, optimizer, batches)
-    with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+    with decoupled_diloco.join(model, optimizer, address=address, name="me") as session:
         for place, batch in enumerate(batches):
             if place % ACCUMULATED == 0:
                 rounds.before(session)

@@ -70,7 +70,7 @@ def test_two_learners_fine_tune_an_adapter_that_reloads(
     learner = start(stack, *LEARNER, "--broker", address, "--key", str(key), "--threads", "1", "--join-timeout", "600")
     wrong = peft.get_peft_model(nn.Sequential(nn.Linear(8, 8)), peft.LoraConfig(r=4, target_modules=["0"]))
     with pytest.raises(Refused, match="use LoRA rank 8 with lora_alpha=16"):
-        join(address, wrong, None, key=key, join_timeout_seconds=600)
+        join(wrong, None, address=address, key=key, join_timeout_seconds=600)
 
     def is_over() -> bool:
         with suppress(OSError, IndexError):

@@ -91,7 +91,7 @@ def train_by_hand(address: str, rounds: Lockstep, *, bf16: bool) -> Any:
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE, weight_decay=0, fused=True)  # as the Trainer makes it
     batches = iter(torch.utils.data.DataLoader(Rows(), batch_size=ROWS))
     items = torch.tensor(ACCUMULATED * ROWS * (LENGTH - 1))
-    with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+    with decoupled_diloco.join(model, optimizer, address=address, name="me") as session:
         while True:
             rounds.before(session)
             for _ in range(ACCUMULATED):

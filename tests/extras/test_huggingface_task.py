@@ -774,6 +774,6 @@ def test_a_run_begins_with_a_saved_adapter(folder: Path, tmp_path: Path) -> None
         for alpha, targets, reason in ((9, "", "has lora_alpha=4"), (4, "q_proj", "v_proj.* does not train")):
             wrong = task(folder, lora=2, lora_alpha=alpha, lora_targets=targets).model(1)
             with pytest.raises(Refused, match=reason):
-                join(served.address, wrong, None, run="run")
-        join(served.address, model := task(folder, lora=2).model(1), None, run="run").close()
+                join(wrong, None, address=served.address, run="run")
+        join(model := task(folder, lora=2).model(1), None, address=served.address, run="run").close()
     assert torch.equal(model(TOKENS).logits, saved(TOKENS).logits)

@@ -120,7 +120,7 @@ def test_a_trainer_ends_with_the_same_model_as_a_loop_of_one_s_own(
 def train_by_hand(address: str, rounds: Lockstep) -> Module:
     model, rows = Module(), iter(batches())
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE)
-    with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+    with decoupled_diloco.join(model, optimizer, address=address, name="me") as session:
         while True:
             rounds.before(session)
             for _ in range(ACCUMULATED):

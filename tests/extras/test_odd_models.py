@@ -70,7 +70,7 @@ def test_a_run_that_is_over_gives_its_model(broker: str, syncer: ManualSyncer, t
     final = Model()
     final.scale.data.fill_(2)
     first: Any = nn.ModuleDict({"model": final}) if library == "lightning" else final
-    decoupled_diloco.join(broker, first, None).close()
+    decoupled_diloco.join(first, None, address=broker).close()
     syncer.finish()
     LIBRARIES[library](broker, model)
     assert model.scale.item() == 2
@@ -84,7 +84,7 @@ def test_parameters_in_another_order_are_refused(run: SyncerRun, library: str) -
     others.scale = scale  # registered last this time
     first: Any = nn.ModuleDict({"model": ordered}) if library == "lightning" else ordered
     with (
-        decoupled_diloco.join(run.address, first, torch.optim.SGD(first.parameters()), name="first"),
+        decoupled_diloco.join(first, torch.optim.SGD(first.parameters()), address=run.address, name="first"),
         raises_with(Refused, "scale"),
     ):
         LIBRARIES[library](run.address, others)

@@ -51,11 +51,11 @@ def test_a_base_that_differs_only_in_its_scales_is_refused(
     model = build()
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad])
     with syncer_run(tmp_path, fragments=2, overlap=1, steps=6) as run:
-        join(run.address, build(), None).close()
+        join(build(), None, address=run.address).close()
         with pytest.raises(Refused, match=r" 1\.(weight|<quantization state>);.* send_frozen=True"):
-            join(run.address, build(2.0), None)
+            join(build(2.0), None, address=run.address)
         model(torch.ones(2, 64))  # bitsandbytes moves its state in the first forward pass
-        with join(run.address, model, optimizer) as session:
+        with join(model, optimizer, address=run.address) as session:
             while not session.finished:
                 model(torch.ones(2, 64)).square().sum().backward()
                 optimizer.step()

@@ -41,7 +41,7 @@ def test_a_build_without_kernels_for_the_card_is_refused(name: str) -> None:
 def test_a_learner_that_runs_out_of_memory_leaves_and_the_run_keeps_its_model(tmp_path: Path) -> None:
     model = nn.Sequential(*(nn.Linear(16, 16, bias=False) for _ in range(3))).cuda()
     with syncer_run(tmp_path) as run:
-        session = join(run.address, model, None, name="me")
+        session = join(model, None, address=run.address, name="me")
 
         def step() -> bool:
             with torch.no_grad():
@@ -60,13 +60,13 @@ def test_a_learner_that_runs_out_of_memory_leaves_and_the_run_keeps_its_model(tm
             wait_for(step_without_memory, "a fragment is exchanged")
         wait_for(lambda: run.rounds.members.by_name["me"].state == "left", "it has left")
         assert set(run.rejected) <= {"stranger", "late", "attempt"}, "an earlier delta may arrive after the goodbye"
-        with join(run.address, model, None, name="me") as again:
+        with join(model, None, address=run.address, name="me") as again:
             assert any(again.versions)
 
 
 def test_global_weights_keeps_its_copy_on_the_host(tmp_path: Path) -> None:
     model = nn.Sequential(*(nn.Linear(16, 16, bias=False) for _ in range(3))).cuda()
-    with syncer_run(tmp_path) as run, join(run.address, model, None) as session:
+    with syncer_run(tmp_path) as run, join(model, None, address=run.address) as session:
         assert {kept.device.type for kept in LocalModel(model, session.plan).keep_parameters()} == {"cpu"}
         weight = model.get_parameter("0.weight").detach()
         initial = weight.cpu()

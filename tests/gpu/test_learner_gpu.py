@@ -100,7 +100,7 @@ def test_the_doctor_finds_that_the_device_matches_the_cpu() -> None:
 @pytest.mark.skipif(IS_ASYNCHRONOUS, reason="this device can hold the public model")
 def test_a_device_with_blocking_copies_cannot_hold_the_public_model() -> None:
     with pytest.raises(SettingError, match="public_device=cuda"):
-        join("tcp://127.0.0.1:1", nn.Linear(2, 2).cuda(), None, run="gpu", public_device="cuda")
+        join(nn.Linear(2, 2).cuda(), None, address="tcp://127.0.0.1:1", run="gpu", public_device="cuda")
 
 
 def test_a_copy_into_mixed_dtypes_keeps_the_values() -> None:
@@ -151,7 +151,7 @@ def train_in_a_run(model: nn.Module, public_device: str) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     quantized = settings(run="gpu", codec_up="int4", codec_down="int4")
     with running_broker() as address, ManualSyncer(address, quantized) as syncer:
-        with join(address, model, optimizer, name="me", run="gpu", public_device=public_device) as session:
+        with join(model, optimizer, address=address, name="me", run="gpu", public_device=public_device) as session:
 
             def step() -> bool:
                 loss = model(torch.randn(8, 64, device="cuda")).square().mean()

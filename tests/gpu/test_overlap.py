@@ -24,7 +24,7 @@ def test_a_step_waits_once_and_fragments_stay_off_the_training_stream(tmp_path: 
     model = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(3))).cuda()
     optimizer, inputs = torch.optim.SGD(model.parameters(), lr=1e-3), torch.randn(8, 256).cuda()
     waits: list[int] = []
-    with syncer_run(tmp_path, sync_every=18) as run, join(run.address, model, optimizer) as session:
+    with syncer_run(tmp_path, sync_every=18) as run, join(model, optimizer, address=run.address) as session:
 
         def train_until(version: int) -> None:
             while min(session.versions) < version:

@@ -93,7 +93,9 @@ def peer(address: str) -> Iterator[None]:
             "dataset_size": len(ROWS),
             "share_steps": True,
         }
-        with decoupled_diloco.join(address, Model(), None, accumulation_steps=ACCUMULATION, **length) as session:
+        with decoupled_diloco.join(
+            Model(), None, address=address, accumulation_steps=ACCUMULATION, **length
+        ) as session:
             while not done.wait(MICRO_BATCH_SECONDS * session.accumulation_steps()):
                 session.step(session.accumulation_steps())
 

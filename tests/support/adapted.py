@@ -119,7 +119,7 @@ def with_accelerate(
     accelerator: Any = Accelerator(cpu=True, dynamo_backend="eager" if compiles else None)
     optimizer = optimizer or torch.optim.AdamW(model.parameters(), lr=RATE, weight_decay=0)
     model, optimizer, loaded = accelerator.prepare(model, optimizer, batches(data))
-    with decoupled_diloco.join(address, model, optimizer, **options) as session:
+    with decoupled_diloco.join(model, optimizer, address=address, **options) as session:
         for batch in loaded:
             accelerator.backward(model(**batch)["loss"])
             optimizer.step()

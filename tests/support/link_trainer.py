@@ -73,7 +73,7 @@ def trainer(address: str, **more: Any) -> Trainer:
     model = Model(-1.0)
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=1.0)
     rows: dict[str, Any] = {"name": "me", "run": "r"}
-    return Trainer(model, optimizer, join(address, model, optimizer, **(rows | more)))
+    return Trainer(model, optimizer, join(model, optimizer, address=address, **(rows | more)))
 
 
 def summary(delta: Contribution) -> tuple[int, int, float]:

@@ -147,8 +147,10 @@ def three_learners() -> dict[str, Any]:
     optimizer = optimizer_of(model)
     with real_run(steps=6, quorum=3) as address, several_hosts("127.0.0.2"), patch.dict(os.environ, DILOCO_NAME="job"):
         if rank == 3:
-            return {"error": error_of(lambda: decoupled_diloco.join(address, model, optimizer, process_group=group))}
-        with decoupled_diloco.join(address, wrapped, optimizer, steps=6, process_group=group) as session:
+            return {
+                "error": error_of(lambda: decoupled_diloco.join(model, optimizer, address=address, process_group=group))
+            }
+        with decoupled_diloco.join(wrapped, optimizer, address=address, steps=6, process_group=group) as session:
             before = gathered(model)
             for rows in islice(batches(session.data_rank, session.data_world_size), 2):
                 session.step(rows.numel(), step_on(wrapped, optimizer, rows))
@@ -182,7 +184,7 @@ def frozen_base() -> list[str]:
         model.fused.weight[0] = -0.0
         model.fused.weight[-1] *= scale
         model = distributed(model, layout) if layout else model
-        return error_of(lambda: decoupled_diloco.join(address, model, None).close())
+        return error_of(lambda: decoupled_diloco.join(model, None, address=address).close())
 
     with real_run() as address:
         return [outcome(None, 1), outcome("fsdp-tp", 1), outcome("fsdp-tp", 2)]
@@ -195,7 +197,7 @@ def ending(how: str) -> dict[str, Any]:
     with (
         real_run(open_length=True) as address,
         patch.dict(os.environ, DILOCO_MAY_STOP="1"),
-        decoupled_diloco.join(address, model, optimizer, steps=6) as session,
+        decoupled_diloco.join(model, optimizer, address=address, steps=6) as session,
         model.join() if isinstance(model, DistributedDataParallel) else nullcontext(),
     ):
         length = session.progress.steps

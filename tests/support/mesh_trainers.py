@@ -115,7 +115,7 @@ def with_accelerate(_: str, address: str, rounds: Lockstep | None) -> dict[str, 
     optimizer: Any = torch.optim.AdamW(model.parameters())
     batches: Any = torch.utils.data.DataLoader(TOKENS, batch_size=ROWS)  # type: ignore[arg-type]
     model, optimizer, batches = accelerator.prepare(model, optimizer, batches)
-    with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+    with decoupled_diloco.join(model, optimizer, address=address, name="me") as session:
         for batch in batches:
             if rounds:
                 rounds.before(session)

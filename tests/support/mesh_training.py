@@ -127,7 +127,7 @@ def train_model(
     with run(**changes) as (address, syncer):
         rounds = Lockstep(syncer, steps) if syncer else None
         exact = Exactness(rounds, syncer, plain) if rounds and syncer else None
-        with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+        with decoupled_diloco.join(model, optimizer, address=address, name="me") as session:
             for rows in batches(session.data_rank, session.data_world_size):
                 if rounds and exact:
                     rounds.before(session)
@@ -158,7 +158,7 @@ def logged_metrics(folder: Path) -> list[tuple[str, float]]:
     with nullcontext() if RANK else syncer_run(folder / "metrics") as real:
         address = [real.address if real else ""]
         dist.broadcast_object_list(address)
-        with decoupled_diloco.join(address[0], sharded(Model(), "fsdp"), None, name="me") as session:
+        with decoupled_diloco.join(sharded(Model(), "fsdp"), None, address=address[0], name="me") as session:
             session.log(rank=RANK)
             if RANK:
                 session.log(rank=RANK)
@@ -173,7 +173,7 @@ def train_odd(how: str) -> dict[str, Any]:
     before = state_of(model)
     with run(codec_up="int4", codec_down="int4") as (address, syncer):
         rounds = Lockstep(syncer, 4) if syncer else None
-        with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+        with decoupled_diloco.join(model, optimizer, address=address, name="me") as session:
             for rows in batches():
                 if rounds:
                     rounds.before(session)
@@ -206,7 +206,7 @@ def refused(
     optimizer = torch.optim.SGD([p for p in (trained or model).parameters() if p.requires_grad])
     more.setdefault("run", "r")
     more.setdefault("join_timeout_seconds", 20.0)
-    return error_of(lambda: decoupled_diloco.join(address, model, optimizer, **more))
+    return error_of(lambda: decoupled_diloco.join(model, optimizer, address=address, **more))
 
 
 class Reordered(Model):
@@ -240,7 +240,7 @@ def in_a_session(work: Callable[[decoupled_diloco.Session], Any]) -> str:
     model = DistributedDataParallel(Model())
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad])
     with run() as (address, _):
-        session = decoupled_diloco.join(address, model, optimizer, name="me")
+        session = decoupled_diloco.join(model, optimizer, address=address, name="me")
         found = error_of(lambda: work(session))
         session.abort()
     return found
@@ -298,7 +298,7 @@ def another_epoch() -> list[bool]:
     model, gathered = sharded(Model(), "fsdp"), Model()
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
     with run() as (address, syncer):
-        with decoupled_diloco.join([address], model, optimizer, name="me") as session:
+        with decoupled_diloco.join(model, optimizer, address=[address], name="me") as session:
             step_on(model, optimizer, next(batches()))
             session.step(1)
             if syncer:
@@ -331,7 +331,7 @@ def preempted() -> tuple[bool, list[bool]]:
     model, gathered, exact = sharded(Model(), "fsdp"), Model(), []
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
     with run() as (address, syncer):
-        with decoupled_diloco.join(address, model, optimizer, name="me", leave_on_sigterm=True) as session:
+        with decoupled_diloco.join(model, optimizer, address=address, name="me", leave_on_sigterm=True) as session:
             step_on(model, optimizer, next(batches()))
             if RANK:
                 signal.raise_signal(signal.SIGTERM)
@@ -356,7 +356,7 @@ def uneven_inputs(short: int) -> dict[str, Any]:
     with (
         run(sync_every=2) as (address, syncer),
         logged(Path(mkdtemp(dir=sys.argv[1]))) as events,
-        decoupled_diloco.join(address, model if short else inner, optimizer, name="me") as session,
+        decoupled_diloco.join(model if short else inner, optimizer, address=address, name="me") as session,
     ):
         rounds = Lockstep(syncer, 2) if syncer else None
         for epoch in range(4):
@@ -383,12 +383,12 @@ def finished_run() -> tuple[bool, dict[str, Tensor]]:
     with run() as (address, syncer):
         first = Model()
         first.embedding.weight.data *= 2
-        decoupled_diloco.join(address, sharded(first, "fsdp"), None, name="me").close()
+        decoupled_diloco.join(sharded(first, "fsdp"), None, address=address, name="me").close()
         if syncer:
             syncer.finish()
         model = sharded(Model(), "fsdp")
         optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad])
-        with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+        with decoupled_diloco.join(model, optimizer, address=address, name="me") as session:
             ends = not session.step(1)
     return ends, state_of(model)
 
@@ -408,7 +408,7 @@ def frozen_base(folder: str) -> list[str]:
         dist.broadcast_object_list(place)
 
         def outcome(model: nn.Module) -> str:
-            return error_of(lambda: decoupled_diloco.join(str(place[0]), model, None, run="r").close())
+            return error_of(lambda: decoupled_diloco.join(model, None, address=str(place[0]), run="r").close())
 
         rounded = sharded(with_base(dtype=torch.bfloat16), "fsdp")
         before = state_of(rounded)
@@ -423,7 +423,7 @@ def orphaned(folder: str) -> tuple[str, dict[str, Tensor]]:
     model = sharded(Model(), "fsdp")
     with run() as (address, syncer):
         session = decoupled_diloco.join(
-            address, model, None, name="me", directory=folder, orphan_timeout_seconds=ORPHAN_SECONDS
+            model, None, address=address, name="me", directory=folder, orphan_timeout_seconds=ORPHAN_SECONDS
         )
         published = state_of(model)
         if syncer:
@@ -455,7 +455,7 @@ def restored_state(folder: str) -> list[dict[str, Any]]:
         model = sharded(Model(), how)
         optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad])
         with run() as (address, _):
-            session = decoupled_diloco.join(address, model, optimizer, name="me")
+            session = decoupled_diloco.join(model, optimizer, address=address, name="me")
             if found:
                 load({"session": session}, checkpoint_id=f"{folder}/state")
             else:

@@ -29,7 +29,7 @@ def syncer_at(broker: str, **changes: Any) -> ManualSyncer:
 
 def member(broker: str, model: nn.Module, **more: Any) -> Session:
     trained = [p for p in model.parameters() if p.requires_grad]
-    return join(broker, model, torch.optim.SGD(trained, lr=1.0), **({"name": "me", "run": "r"} | more))
+    return join(model, torch.optim.SGD(trained, lr=1.0), address=broker, **({"name": "me", "run": "r"} | more))
 
 
 def trained_of(model: nn.Module) -> list[nn.Parameter]:

@@ -30,7 +30,7 @@ def network() -> nn.Sequential:
 def train(address: str, name: str, into: dict[str, Any], stop: Event) -> None:
     model, random = network(), torch.Generator().manual_seed(len(into))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
-    with join(address, model, optimizer, name=name, shared_data=False) as session:  # equal weights at any speed
+    with join(model, optimizer, address=address, name=name, shared_data=False) as session:  # equal weights at any speed
         into[name] = session, model
         while not (session.finished or stop.is_set()):
             x = torch.randn(256, 4, generator=random) + CENTRE[name]
@@ -101,7 +101,7 @@ def images_and_labels() -> tuple[Tensor, Tensor]:
 def train_residual_net(address: str, name: str, into: dict[str, nn.Module]) -> None:
     model = ResidualNet()
     optimizer = torch.optim.Adam([each for each in model.parameters() if each.requires_grad], lr=3e-2)
-    with join(address, model, optimizer, name=name) as session:
+    with join(model, optimizer, address=address, name=name) as session:
         while not session.finished:
             images, labels = images_and_labels()
             optimizer.zero_grad()

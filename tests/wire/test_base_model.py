@@ -57,7 +57,7 @@ def events(tmp_path: Path) -> Iterator[Events]:
 
 
 def joined(run: SyncerRun, model: nn.Module, **options: Any) -> Session:
-    return join(run.address, model, None, run="run", **options)
+    return join(model, None, address=run.address, run="run", **options)
 
 
 def train(session: Session, model: Adapted) -> None:

@@ -32,7 +32,7 @@ class Tied(nn.Module):
 def train(address: str, into: list[Tied]) -> None:
     model = Tied()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with join(address, model, optimizer, name=f"learner-{len(into)}", run="run") as session:
+    with join(model, optimizer, address=address, name=f"learner-{len(into)}", run="run") as session:
         while not session.finished:
             tokens = torch.randint(0, 301, (64,))
             optimizer.zero_grad()

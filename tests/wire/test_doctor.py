@@ -196,7 +196,10 @@ def test_a_different_version_is_named(tmp_path: Path) -> None:
 
 def test_a_run_is_judged_by_its_size_and_not_joined(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model = nn.Sequential(*(nn.Linear(128, 128, bias=False) for _ in range(3)))
-    with syncer_run(tmp_path, codec_up="bf16", sync_every=3000) as run, join(run.address, model, None) as session:
+    with (
+        syncer_run(tmp_path, codec_up="bf16", sync_every=3000) as run,
+        join(model, None, address=run.address) as session,
+    ):
         wait_for(lambda: session.step(1) and run.rounds.step_seconds, "a step is timed")
         heartbeat = wait_for(
             lambda: (heartbeat := mailbox_of(session).heartbeat) and heartbeat.step_seconds and heartbeat,

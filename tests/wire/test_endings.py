@@ -44,7 +44,7 @@ def network() -> nn.Module:
 def train(address: str, name: str, after_step: Callable[[Session], object], steps: int | None = STEPS) -> Session:
     """Each step adds 1 to every parameter."""
     model = network()
-    with join(address, model, None, name=name, steps=steps) as session:
+    with join(model, None, address=address, name=name, steps=steps) as session:
         while not session.finished:
             with torch.no_grad():
                 for parameter in model.parameters():
@@ -180,7 +180,7 @@ def test_a_discarded_last_delta_is_not_called_delivered(tmp_path: Path, monkeypa
     monkeypatch.setattr(last_deltas, "MAX_HELD", 2)
     with logged(tmp_path) as events, syncer_run(tmp_path, quorum=2, codec_up="int8") as run:
         for name in "abc":
-            with join(run.address, network(), None, name=name) as session:
+            with join(network(), None, address=run.address, name=name) as session:
                 session.step(tokens=10)
     assert [len(events(f"last_deltas_{what}")) for what in ("delivered", "discarded")] == [2, 1]
     assert events("last_deltas_discarded")[0]["fragments"] == 3

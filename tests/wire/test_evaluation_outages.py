@@ -60,7 +60,7 @@ def check_best(run: SyncerRun, weight: Tensor) -> None:
 @pytest.mark.parametrize("outage", ["crash", "stop", "crash before the write"])
 def test_an_evaluation_survives_a_restart_of_the_syncer(run: SyncerRun, outage: str) -> None:
     model = nn.Linear(4, 4)
-    with join(run.address, model, None, run="run") as session:
+    with join(model, None, address=run.address, run="run") as session:
         train(session, model)
         if outage == "crash before the write":
             best = evaluate(session, model, 0.1)
@@ -88,7 +88,7 @@ def test_close_delivers_the_last_evaluation_to_the_next_syncer(
         wait_for(lambda: session._link.mailbox.leaving, "the script closes its session")
         run.start(listen_seconds=1.0)
 
-    with ThreadPoolExecutor() as pool, join(run.address, model, None, run="run", notice_seconds=120) as session:
+    with ThreadPoolExecutor() as pool, join(model, None, address=run.address, run="run", notice_seconds=120) as session:
         evaluate(session, model, 0.3)
         train(session, model)
         wait_until_recorded(run, 0.3)
@@ -105,7 +105,7 @@ def test_close_delivers_the_last_evaluation_to_the_next_syncer(
 
 def test_an_evaluation_that_cannot_be_delivered_is_named(run: SyncerRun) -> None:
     with logged(run.directory) as events:
-        with join(run.address, nn.Linear(4, 4), None, run="run", notice_seconds=0) as session:
+        with join(nn.Linear(4, 4), None, address=run.address, run="run", notice_seconds=0) as session:
             run.crash()
             session.log(eval_loss=0.1)
         assert [event["names"] for event in events("metrics_not_sent")] == ["eval_loss"]
@@ -113,7 +113,7 @@ def test_an_evaluation_that_cannot_be_delivered_is_named(run: SyncerRun) -> None
 
 def test_the_export_warns_if_a_better_model_was_not_kept(run: SyncerRun, capfd: pytest.CaptureFixture[str]) -> None:
     model = nn.Linear(4, 4)
-    with join(run.address, model, None, run="run") as session:
+    with join(model, None, address=run.address, run="run") as session:
         best = evaluate(session, model, 0.1)
         wait_until_recorded(run, 0.1)
     check_best(run, best)
@@ -126,7 +126,7 @@ def test_the_export_warns_if_a_better_model_was_not_kept(run: SyncerRun, capfd: 
 
 def test_the_values_of_a_learner_that_has_left_survive_a_crash(run: SyncerRun) -> None:
     model = nn.Linear(4, 4)
-    with join(run.address, model, None, run="run") as session:
+    with join(model, None, address=run.address, run="run") as session:
         evaluate(session, model, 0.1)
         wait_until_recorded(run, 0.1)
         train(session, model)
@@ -139,7 +139,7 @@ def test_the_values_of_a_learner_that_has_left_survive_a_crash(run: SyncerRun) -
 
 def test_a_confirmed_evaluation_survives_a_crash_after_its_learner_has_left(run: SyncerRun) -> None:
     model = nn.Linear(4, 4)
-    with join(run.address, model, None, run="run") as session:
+    with join(model, None, address=run.address, run="run") as session:
         train(session, model)
         best = evaluate(session, model, 0.1)
         wait_for(lambda: not session._link.mailbox.metrics.has_values, "the syncer confirms the evaluation")

@@ -156,7 +156,7 @@ def test_a_revoked_or_outdated_invitation_is_refused_and_the_others_work(
         assert run_command(["join", "--join-timeout", "3600"]) == 2
         assert_mentions(capsys.readouterr().err, "revoked", "diloco invite")
         with raises_with(Refused, "outdated"):
-            join(outdated.text(), nn.Linear(2, 2), None, join_timeout_seconds=3600)
+            join(nn.Linear(2, 2), None, address=outdated.text(), join_timeout_seconds=3600)
         relayed = replace(outdated, brokers=f"{outdated.brokers},tcp://127.0.0.2:1")
         with pytest.raises(PeerLost) as caught:  # its hub may only be down
             discovery.discover(relayed.brokers, "", 1, relayed.key)

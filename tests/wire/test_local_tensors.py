@@ -57,7 +57,7 @@ def train_sites(
     def train(address: str, name: str) -> None:
         model = models[name]
         optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-        with join(address, model, optimizer, name=name, **{"shared_data": False} | options) as session:
+        with join(model, optimizer, address=address, name=name, **{"shared_data": False} | options) as session:
             after_join(name)
             while not (stop.is_set() or session.finished):
                 optimizer.zero_grad()
@@ -126,9 +126,9 @@ def test_the_remedy_keeps_the_local_patterns_and_is_repeated_at_the_end(tmp_path
 def test_a_restarted_learner_gets_its_local_tensors_from_its_state(tmp_path: Path) -> None:
     first, second = Net(scale=7), Net()
     with syncer_run(tmp_path) as run:
-        with join(run.address, first, torch.optim.SGD(first.parameters()), local=LOCAL) as session:
+        with join(first, torch.optim.SGD(first.parameters()), address=run.address, local=LOCAL) as session:
             state = copy.deepcopy(session.state_dict())
-        with join(run.address, second, torch.optim.SGD(second.parameters()), local=LOCAL) as session:
+        with join(second, torch.optim.SGD(second.parameters()), address=run.address, local=LOCAL) as session:
             assert not torch.equal(first.head.weight, second.head.weight)
             assert session.load_state_dict(state)
         with Observer(run.address, observed := Net(classes=9), local=LOCAL) as observer:
@@ -138,19 +138,19 @@ def test_a_restarted_learner_gets_its_local_tensors_from_its_state(tmp_path: Pat
 
 
 def test_sites_that_cannot_share_a_head_are_refused_with_the_remedy(tmp_path: Path) -> None:
-    with syncer_run(tmp_path) as run, join(run.address, Net(labels="cat dog fox"), None):
+    with syncer_run(tmp_path) as run, join(Net(labels="cat dog fox"), None, address=run.address):
         with raises_with(Refused, "head.weight", "local=['head.*']"):
-            join(run.address, Net(classes=5), None)
+            join(Net(classes=5), None, address=run.address)
         with raises_with(Refused, "dog, fox, owl", "cat, dog, fox", "local=['head.*']"):
-            join(run.address, Net(labels="dog fox owl"), None)
+            join(Net(labels="dog fox owl"), None, address=run.address)
         with raises_with(Refused, "keeps nothing local", "keeps head local"):
-            join(run.address, Net(), None, local="head")
-        join(run.address, Net(labels="cat dog fox"), None).abort()
+            join(Net(), None, address=run.address, local="head")
+        join(Net(labels="cat dog fox"), None, address=run.address).abort()
 
 
 def test_local_heads_may_have_different_labels(tmp_path: Path) -> None:
-    with syncer_run(tmp_path) as run, join(run.address, Net(labels="cat dog fox"), None, local="head.*"):
-        join(run.address, Net(labels="dog fox owl"), None, local="head.*").abort()
+    with syncer_run(tmp_path) as run, join(Net(labels="cat dog fox"), None, address=run.address, local="head.*"):
+        join(Net(labels="dog fox owl"), None, address=run.address, local="head.*").abort()
 
 
 @pytest.mark.parametrize(
@@ -164,4 +164,4 @@ def test_local_heads_may_have_different_labels(tmp_path: Path) -> None:
 )
 def test_useless_patterns_are_refused(local: Any, words: str) -> None:
     with raises_with(SettingError, words):
-        join("tcp://127.0.0.1:9", Net(), None, local=local)
+        join(Net(), None, address="tcp://127.0.0.1:9", local=local)

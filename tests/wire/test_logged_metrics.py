@@ -39,7 +39,7 @@ def test_values_reach_the_folder_and_redis_and_invalid_ones_are_only_warnings(tm
     try:
         with logged(tmp_path) as events, syncer_run(tmp_path, redis.url, fragments=2, overlap=1) as run:
             RunFolder(tmp_path).logged_file.write_text('{"at": 1.0, "learner": "a", "na')
-            with join(run.address, nn.Linear(4, 4), None, run="run", name="a") as session:
+            with join(nn.Linear(4, 4), None, address=run.address, run="run", name="a") as session:
                 began = time.monotonic()
                 for count in range(1000):
                     session.log(count=count, **invalid)
@@ -67,7 +67,7 @@ def test_the_syncer_waits_for_an_evaluation_of_the_final_model(tmp_path: Path) -
     with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
         run.stop()
         run.start(drain_seconds=600.0)
-        with join(run.address, model, None, run="run", steps=6) as session:
+        with join(model, None, address=run.address, run="run", steps=6) as session:
             while session.step(1):
                 model.weight.data += 1
             finished_at = run.syncer.clock.now()
@@ -83,7 +83,7 @@ def test_a_script_that_has_logged_before_may_evaluate_for_longer_than_the_quiet_
     with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
         run.stop()
         run.start(drain_seconds=quiet_seconds)
-        with join(run.address, model, None, run="run", steps=6) as session:
+        with join(model, None, address=run.address, run="run", steps=6) as session:
             session.log(lr=0.1)
             while session.step(1):
                 model.weight.data += 1
@@ -100,7 +100,7 @@ def test_the_results_do_not_wait_for_a_script_that_hangs(tmp_path: Path) -> None
     with logged(tmp_path) as events, syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
         run.stop()
         run.start(drain_seconds=600.0, storage=str(storage))
-        with join(run.address, model, None, run="run", name="sleeper", steps=6) as session:
+        with join(model, None, address=run.address, run="run", name="sleeper", steps=6) as session:
             while session.step(1):
                 model.weight.data += 1
             summary = wait_for(folder.summary, "the summary is written")
@@ -120,7 +120,7 @@ def test_a_script_that_has_logged_and_then_hangs_cannot_keep_the_syncer_from_exi
     with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
         run.stop()
         run.start(drain_seconds=600.0, drain_most_seconds=2.0)
-        with join(run.address, model, None, run="run", steps=6) as session:
+        with join(model, None, address=run.address, run="run", steps=6) as session:
             session.log(lr=0.1)
             while session.step(1):
                 model.weight.data += 1
@@ -165,7 +165,7 @@ def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk
 
 def test_a_learner_with_too_many_names_can_still_log_its_evaluation_loss(tmp_path: Path) -> None:
     with syncer_run(tmp_path, fragments=2, overlap=1) as run:
-        with join(run.address, nn.Linear(4, 4), None, run="run") as session:
+        with join(nn.Linear(4, 4), None, address=run.address, run="run") as session:
             session.log({f"grad_norm/{layer}": 1.0 for layer in range(100)})
             wait_for(lambda: len(newest(tmp_path)) == MAX_METRIC_NAMES, "the names are used up")
             session.log(eval_loss=0.1)
@@ -176,7 +176,7 @@ def test_a_learner_with_too_many_names_can_still_log_its_evaluation_loss(tmp_pat
 WITHOUT_CLOSE = """
 import sys, torch, decoupled_diloco
 model = torch.nn.Linear(4, 4)
-session = decoupled_diloco.join(sys.argv[1], model, None, run="run", steps=6)
+session = decoupled_diloco.join(model, None, address=sys.argv[1], run="run", steps=6)
 while session.step(1):
     model.weight.data += 1
 session.log(eval_loss=1.5)

@@ -32,7 +32,7 @@ def test_only_the_lost_chunks_of_version_0_and_of_last_deltas_are_sent_again(
     monkeypatch.setattr(PublishSocket, "send", lossy)
     model = nn.Sequential(*(nn.Linear(600, 600, bias=False) for _ in range(3)))  # two chunks per fragment
     with syncer_run(tmp_path, codec_up="f32", codec_down="f32", sync_every=10**6, steps=10**7) as run:
-        with join(run.address, model, None) as session, torch.no_grad():
+        with join(model, None, address=run.address) as session, torch.no_grad():
             for parameter in model.parameters():
                 parameter.add_(1)
             session.step(1)

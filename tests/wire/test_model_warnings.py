@@ -23,7 +23,7 @@ def test_warnings_outlast_their_learners_and_the_syncer(tmp_path: Path, capsys: 
     try:
         with syncer_run(tmp_path, redis.url, fragments=2, overlap=1) as run:
             for name in ("near", "far"):
-                with join(run.address, nn.Linear(4, 4), None, name=name) as session:
+                with join(nn.Linear(4, 4), None, address=run.address, name=name) as session:
                     for step in range(10):
                         session.step(tokens=0, batch=torch.tensor([step]))
             source = RunSource("run", redis.url)
@@ -51,17 +51,17 @@ def test_a_learner_with_other_labels_is_refused_unless_its_data_is_private(tmp_p
         return [{"x": row, "label": (row + shift) % 3} for row in range(100)]
 
     def train() -> None:
-        with join(run.address, nn.Linear(4, 4), None, name="b") as second:
+        with join(nn.Linear(4, 4), None, address=run.address, name="b") as second:
             second.sampler(rows(1))
             wait_for(lambda: not second.step(1), "the learner is refused")
 
     with syncer_run(tmp_path, fragments=2, overlap=1) as run:
-        with join(run.address, nn.Linear(4, 4), None, name="a") as first:
+        with join(nn.Linear(4, 4), None, address=run.address, name="a") as first:
             first.sampler(rows(0))
             wait_for(lambda: not first._link.mailbox.metrics.has_values, "the syncer has the first sample")
             with raises_with(Refused, "label", "seed", "--private-data"):
                 train()
-            with join(run.address, nn.Linear(4, 4), None, name="c", shared_data=False) as private:
+            with join(nn.Linear(4, 4), None, address=run.address, name="c", shared_data=False) as private:
                 private.sampler(rows(1))
                 private.step(1, batch=torch.ones(1))
                 mailbox = private._link.mailbox

@@ -48,7 +48,7 @@ def test_an_observer_sees_the_public_model_move_and_end_and_says_nothing(address
         assert (weight == 0).all()
         assert seen.load() == (0, 0)
         assert (weight == 5).all()
-        session = join(address, trained, None, run="seen")
+        session = join(trained, None, address=address, run="seen")
         wait_for_call(session, syncer.call())
         trained.get_parameter("0.weight").data += 1
         session.step(tokens=1)
@@ -78,7 +78,7 @@ def test_an_observer_of_a_run_that_is_not_seeded_waits_for_it(address: str) -> N
     with ManualSyncer(address, settings()) as syncer, ThreadPoolExecutor() as pool:
         observing = pool.submit(Observer, address, model, run="r")
         syncer.wait_for(Hello)
-        join(address, model_of(5.0), None, run="r").abort()
+        join(model_of(5.0), None, address=address, run="r").abort()
         with observing.result() as seen:
             assert seen.load() == (0, 0)
     assert (model.get_parameter("0.weight") == 5).all()

@@ -50,7 +50,7 @@ def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
     monkeypatch.chdir(tmp_path)
     model = new_model()
     with syncer_run(tmp_path / "lost", steps=10**6) as run:
-        with join(run.address, model, None, name="me", orphan_timeout_seconds=ORPHAN_SECONDS) as session:
+        with join(model, None, address=run.address, name="me", orphan_timeout_seconds=ORPHAN_SECONDS) as session:
             wait_for(lambda: train(model, session) and min(session.versions) >= 2, "every fragment is merged twice")
             run.crash()
             with quick_silence(), pytest.raises(Orphaned) as orphaned:
@@ -69,7 +69,7 @@ def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
         run.settings = config.settings
         run.start(directory=config.directory, init=config.init)
         other = new_model()
-        with join(run.address, other, None, name="me", run=config.settings.run) as session:
+        with join(other, None, address=run.address, name="me", run=config.settings.run) as session:
             assert torch.equal(weights(other), published)
             assert session.progress.step == start_step
 
@@ -78,7 +78,7 @@ def orphan_file(folder: Path, model: nn.Module, **options: Any) -> Path:
     """Join a new run, which stays at version 0, and lose its syncer."""
     with (
         syncer_run(folder / "lost", steps=10**7, sync_every=10**6) as run,
-        join(run.address, model, None, name="me", orphan_timeout_seconds=ORPHAN_SECONDS, **options) as session,
+        join(model, None, address=run.address, name="me", orphan_timeout_seconds=ORPHAN_SECONDS, **options) as session,
     ):
         run.crash()
         with quick_silence(), pytest.raises(Orphaned):

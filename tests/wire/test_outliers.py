@@ -26,7 +26,9 @@ class Learners:
         self.rates, self.models = rates, {name: nn.ParameterList(torch.zeros(128) for _ in "abc") for name in rates}
         self.sessions = {
             name: stack.enter_context(
-                decoupled_diloco.join(address, model, None, name=name, notice_seconds=0, **options.get(name, {}))
+                decoupled_diloco.join(
+                    model, None, address=address, name=name, notice_seconds=0, **options.get(name, {})
+                )
             )
             for name, model in self.models.items()
         }
@@ -91,7 +93,7 @@ def test_a_learner_that_diverges_stays_named_after_it_has_left(tmp_path: Path) -
         model = nn.ParameterList(torch.zeros(128) for _ in "abc")
 
         def train() -> None:
-            with decoupled_diloco.join(run.address, model, None, name="me") as session:
+            with decoupled_diloco.join(model, None, address=run.address, name="me") as session:
                 wait_for(lambda: not session.step(tokens=1, loss=float("nan")), "it diverges")
 
         with pytest.raises(decoupled_diloco.Diverged):
@@ -105,7 +107,7 @@ def test_a_learner_that_diverges_stays_named_after_it_has_left(tmp_path: Path) -
 @pytest.mark.parametrize("size", [0, -1, float("nan"), float("inf"), 2**60, "800", [800]])
 def test_an_absurd_dataset_size_is_refused_before_joining(size: Any) -> None:
     with pytest.raises(decoupled_diloco.SettingError, match="dataset_size"):
-        decoupled_diloco.join("tcp://127.0.0.1:1", nn.Linear(2, 2), None, shared_data=False, dataset_size=size)
+        decoupled_diloco.join(nn.Linear(2, 2), None, address="tcp://127.0.0.1:1", shared_data=False, dataset_size=size)
 
 
 @pytest.mark.parametrize("should_fall", [True, False])

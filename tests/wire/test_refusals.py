@@ -212,7 +212,7 @@ def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:
             with raises_with(Refused, wants_key, f"{seconds:g} s"):
                 discover(str(address), timeout_seconds=seconds)
             with raises_with(Refused, wants_key, "me", f"{seconds:g} s"):
-                join(str(address), nn.Linear(2, 2), None, run="r", name="me", join_timeout_seconds=seconds)
+                join(nn.Linear(2, 2), None, address=str(address), run="r", name="me", join_timeout_seconds=seconds)
 
         with_growing_timeout(check)
         file = place.new(broker="elsewhere", role="syncer", name="s")

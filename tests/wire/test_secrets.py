@@ -78,7 +78,7 @@ def test_every_command_reads_the_text_of_a_key(
 @pytest.mark.parametrize("text", KEY_TEXTS.values(), ids=KEY_TEXTS)
 def test_the_api_reads_the_text_of_a_key(text: str) -> None:
     with raises_with(SettingError, "for the run r"):
-        join(NOWHERE, nn.Linear(2, 2), None, run="x", key=text)
+        join(nn.Linear(2, 2), None, address=NOWHERE, run="x", key=text)
     with raises_with(SettingError, "for the run r"):
         Observer(NOWHERE, nn.Linear(2, 2), run="x", key=text)
 
@@ -89,7 +89,7 @@ def test_a_malformed_key_is_not_quoted(
 ) -> None:
     monkeypatch.setenv("DILOCO_KEY", text)
     with pytest.raises(SettingError) as caught:
-        join(NOWHERE, nn.Linear(2, 2), None)
+        join(nn.Linear(2, 2), None, address=NOWHERE)
     for output in ("".join(traceback.format_exception(caught.value)), error_of(capsys, "doctor")):
         assert SECRET not in output
         assert text[-20:] not in output

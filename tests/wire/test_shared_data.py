@@ -97,7 +97,9 @@ def test_different_data_is_announced_to_the_syncer_and_to_both_sites(tmp_path: P
     with logged(tmp_path) as events, serving(tmp_path, None) as config, ExitStack() as stack:
         for name, size in (("home", 300), ("cloud", 100)):
             model = nn.Linear(4, 4)
-            session = join(config.broker, model, None, run=config.run, name=name, data_hash=name, dataset_size=size)
+            session = join(
+                model, None, address=config.broker, run=config.run, name=name, data_hash=name, dataset_size=size
+            )
             stack.callback(session.abort)
         wait_for(lambda: len(events("data_differs")) == 3, "the warnings")
         told = {(each["part"], each["learner"]) for each in events("data_differs")}

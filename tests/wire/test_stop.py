@@ -45,7 +45,7 @@ def test_the_length_and_an_early_end_survive_restarts(
     folder, model = tmp_path / "run", nn.Linear(4, 4)
     with logged(tmp_path) as events, syncer_run(tmp_path) as run:
         restart(run, folder)
-        with join(run.address, model, None, run="run", steps=60, epochs=3) as session:
+        with join(model, None, address=run.address, run="run", steps=60, epochs=3) as session:
             assert session.progress.steps == session.settings.steps == 60
             assert numbers_in(events("run_length")[-1]["message"]) == [3, 60], "epochs and steps"
             train(session, model, 20)
@@ -54,7 +54,7 @@ def test_the_length_and_an_early_end_survive_restarts(
         assert not events("length_differs") + events("epochs_differ")
 
         restart(run, folder)
-        with join(run.address, model, None, run="run", steps=999) as session:
+        with join(model, None, address=run.address, run="run", steps=999) as session:
             assert numbers_in(events("epochs_differ")[0]["message"]) == [999 / 20, 3], "in epochs"
             train(session, model, 10)
         wait_for(lambda: run.rounds.clock.t == 30, "the last report has arrived")
@@ -66,19 +66,19 @@ def test_the_length_and_an_early_end_survive_restarts(
         assert_mentions(status.metrics.ended_early or "", "operator")
         assert_mentions(line(status), "finished", "30/60", "1.50 of 3", status.metrics.ended_early)
         assert RunFolder(folder).has_finished(60)
-        with join(run.address, model, None, run="run", steps=60) as session:
+        with join(model, None, address=run.address, run="run", steps=60) as session:
             assert (session.finished, session.progress.step) == (True, 30)
 
         restart(run, folder, steps=70)
         before = model.weight.clone()
-        with join(run.address, model, None, run="run", steps=60) as session:
+        with join(model, None, address=run.address, run="run", steps=60) as session:
             train(session, model, 1000)
             assert (session.finished, session.local_steps) == (True, 40)
         assert torch.all(model.weight > before)
 
         restart(run, folder, steps=1000)
         monkeypatch.setenv("DILOCO_MAY_STOP", "1")
-        with join(run.address, model, None, run="run") as session:
+        with join(model, None, address=run.address, run="run") as session:
             train(session, model, 5)
             assert (session.stop_run(), session.progress.step) == (True, 75)
 
@@ -102,7 +102,7 @@ def test_only_more_time_continues_a_run_that_ran_out_of_it(tmp_path: Path) -> No
     folder, model = tmp_path / "run", nn.Linear(4, 4)
     with syncer_run(tmp_path) as run:
         restart(run, folder, steps=10**9, max_time=0.5)
-        with join(run.address, model, None, run="run") as session:
+        with join(model, None, address=run.address, run="run") as session:
             train(session, model, 10**9)
         reached = session.progress.step
         run.stop()
@@ -113,7 +113,7 @@ def test_only_more_time_continues_a_run_that_ran_out_of_it(tmp_path: Path) -> No
 
         restart(run, folder, max_time=3600.0)
         assert not RunFolder(folder).has_finished(10**9, 3600)
-        with join(run.address, model, None, run="run") as session:
+        with join(model, None, address=run.address, run="run") as session:
             assert (session.finished, session.progress.step) == (False, reached)
             assert 0.3 / 3600 < session.progress.fraction < 0.1
 
@@ -122,7 +122,7 @@ def test_a_dismissed_learner_exits_with_its_work_merged_and_can_join_the_resumed
     folder, model = tmp_path / "run", nn.Linear(4, 4)
     with syncer_run(tmp_path) as run:
         restart(run, folder, steps=10**9, sync_every=10**6, fragments=2, overlap=1, adopt="rebase")
-        with join(run.address, model, None, run="run") as session:
+        with join(model, None, address=run.address, run="run") as session:
             train(session, model, 5)
             wait_for(lambda: session.step(1) and any(session.versions), "the only scheduled round is over")
             run.syncer.dismiss()
@@ -134,14 +134,14 @@ def test_a_dismissed_learner_exits_with_its_work_merged_and_can_join_the_resumed
         assert (summary["state"], summary["tokens_merged"]) == ("stopped", session.tokens)
 
         restart(run, folder)
-        with join(run.address, model, None, run="run") as session:
+        with join(model, None, address=run.address, run="run") as session:
             assert session.step(1)
 
 
 def test_a_learner_that_waits_for_the_start_is_dismissed_too(tmp_path: Path) -> None:
     with syncer_run(tmp_path) as run, ThreadPoolExecutor() as pool:
         restart(run, tmp_path / "run", wait_for=2)
-        joining = pool.submit(join, run.address, nn.Linear(4, 4), None, run="run")
+        joining = pool.submit(join, nn.Linear(4, 4), None, address=run.address, run="run")
         wait_for(lambda: run.core.admission.gate.waiting, "the learner waits")
         run.syncer.dismiss()
         with pytest.raises(RunStopped):

@@ -259,7 +259,7 @@ def _learn(plan: ChaosBench, name: str, addresses: str, folder: Path, log: Path)
     model = torch.nn.ModuleList(torch.nn.Linear(width, width, bias=False) for _ in range(plan.fragments))
     rows = [parameter.detach()[0] for parameter in model.parameters()]
     with (
-        join(addresses, model, None, name=name, leave_on_sigterm=True, directory=folder) as session,
+        join(model, None, address=addresses, name=name, leave_on_sigterm=True, directory=folder) as session,
         (folder / f"{name}-{session.incarnation}.steps").open("wb", buffering=0) as steps,
     ):
         while not (session.finished or session.preempted):

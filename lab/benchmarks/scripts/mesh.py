@@ -67,7 +67,7 @@ def train(given: argparse.Namespace, way: str, address: str) -> dict[str, Any]:
         optimizer.zero_grad(set_to_none=False)
 
     with join(
-        address, model, optimizer, name=f"learner-{os.environ['RANK']}" if way == "alone" else "learner"
+        model, optimizer, address=address, name=f"learner-{os.environ['RANK']}" if way == "alone" else "learner"
     ) as session:
         entered, left, cpu = list[float](), list[float](), 0.0
         while session.local_steps <= WARM_UP_STEPS or session.progress.step < given.end:

@@ -28,7 +28,7 @@ def test_a_model_on_an_unsupported_backend_cannot_join() -> None:
     """XLA is built on lazy tensors, which every PyTorch has. Their backend cannot be unloaded, so this is a script."""
     script = (
         "import decoupled_diloco, torch, torch._lazy.ts_backend as backend; backend.init();"
-        "decoupled_diloco.join('tcp://127.0.0.1:1', torch.nn.Linear(2, 2).to('lazy'), None)"
+        "decoupled_diloco.join(torch.nn.Linear(2, 2).to('lazy'), None, address='tcp://127.0.0.1:1')"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert_mentions(done.stderr.splitlines()[-1], "SettingError", "weight", "lazy", "cuda")

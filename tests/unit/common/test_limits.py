@@ -52,7 +52,7 @@ def few_files(more: int) -> Iterator[None]:
 
 
 def joins() -> None:
-    join(NOWHERE, nn.Linear(2, 2), None, run="r", name="me")
+    join(nn.Linear(2, 2), None, address=NOWHERE, run="r", name="me")
 
 
 NEEDS: dict[str, tuple[Callable[[], object], str]] = {

@@ -67,7 +67,7 @@ def test_the_options_reach_join(options: ScriptOptions, words: str, monkeypatch:
     for name, value in options.script_environment().items():
         monkeypatch.setenv(name, value)
     with raises_with(SettingError, words):
-        join("tcp://127.0.0.1:9", nn.Linear(4, 1), None, local=["bias"])
+        join(nn.Linear(4, 1), None, address="tcp://127.0.0.1:9", local=["bias"])
 
 
 def test_wandb_runs_are_grouped_unless_the_user_has_a_group(monkeypatch: pytest.MonkeyPatch) -> None:

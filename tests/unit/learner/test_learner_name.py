@@ -94,7 +94,7 @@ def test_what_a_key_does_not_allow_is_said_before_anything_connects(
     model = nn.Linear(2, 2)
     given = {"key": key_file, **changed}
     with pytest.raises(SettingError, match=said):
-        join(NOBODY, model, torch.optim.SGD(model.parameters(), lr=1), join_timeout_seconds=60, **given)
+        join(model, torch.optim.SGD(model.parameters(), lr=1), address=NOBODY, join_timeout_seconds=60, **given)
     with pytest.raises(SettingError, match=said):
         Observer(NOBODY, model, join_timeout_seconds=60, **given)
     if "name" not in changed:
@@ -106,7 +106,7 @@ def test_a_key_of_another_role_does_not_serve(tmp_path: Path) -> None:
     model = nn.Linear(2, 2)
     file = made(tmp_path, "observer", "eye")
     with raises_with(SettingError, "eye.key", "observers", "--role learner"):
-        join(NOBODY, model, torch.optim.SGD(model.parameters(), lr=1), key=file)
+        join(model, torch.optim.SGD(model.parameters(), lr=1), address=NOBODY, key=file)
     with raises_with(SettingError, "syncers", "--role observer"):
         Observer(NOBODY, model, key=made(tmp_path, "syncer", "s"))
     with raises_with(SettingError, "observers", "--role syncer"):

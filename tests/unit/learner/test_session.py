@@ -42,7 +42,7 @@ def test_wrong_arguments_are_found_before_anything_is_connected(
 ) -> None:
     model = nn.Linear(2, 2)
     with raises_with(SettingError, *facts):
-        join(address, model, torch.optim.SGD(model.parameters(), lr=1), **more)  # type: ignore[call-overload]
+        join(model, torch.optim.SGD(model.parameters(), lr=1), address=address, **more)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -57,9 +57,9 @@ def test_what_no_syncer_would_understand_is_said_here_and_not_waited_for(
     model.register_parameter(module, nn.Parameter(torch.zeros(3)))
     with pytest.raises(SettingError, match=said):
         join(
-            "tcp://127.0.0.1:1",
             model,
             torch.optim.SGD(model.parameters(), lr=1),
+            address="tcp://127.0.0.1:1",
             run="r",
             data_hash=data_hash,
             join_timeout_seconds=1,
@@ -69,7 +69,7 @@ def test_what_no_syncer_would_understand_is_said_here_and_not_waited_for(
 def test_a_model_of_too_many_tensors_is_refused_before_anything_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "MAX_TENSORS", 7)
     with raises_with(SettingError, "7 tensors"):
-        join("tcp://127.0.0.1:1", nn.Sequential(*(nn.Linear(1, 1) for _ in range(4))), None)
+        join(nn.Sequential(*(nn.Linear(1, 1) for _ in range(4))), None, address="tcp://127.0.0.1:1")
 
 
 def test_a_model_whose_names_no_message_can_carry_is_refused_before_anything_is_connected() -> None:
@@ -78,7 +78,7 @@ def test_a_model_whose_names_no_message_can_carry_is_refused_before_anything_is_
         name = secrets.token_hex(240)
         model.register_parameter(name, nn.Parameter(torch.zeros(1)))
     with raises_with(SettingError, "5000 tensors", "bytes"):
-        join("tcp://127.0.0.1:1", model, None)
+        join(model, None, address="tcp://127.0.0.1:1")
 
 
 @pytest.mark.parametrize("host", ["Box_7.Example.ORG", "---", "ü" * 90, "a" * 90])

@@ -37,7 +37,7 @@ def test_a_joiner_holds_the_global_model_and_the_static_values_before_its_first_
 def test_the_first_learner_seeds_the_run_and_sends_only_a_lost_chunk_again(broker: str) -> None:
     with ManualSyncer(broker, settings()) as syncer:
         syncer.drops = once(lambda m: isinstance(m, Seed) and not m.is_marker and (m.fragment, m.chunk) == (0, 1))
-        with (first := trainer(broker)).session, join(broker, second := Model(), None):
+        with (first := trainer(broker)).session, join(second := Model(), None, address=broker):
             assert all((parameter == -1).all() for parameter in (*first.model.parameters(), *second.parameters()))
         sent = Counter((seed.fragment, seed.chunk) for seed in syncer.all_of(Seed, is_marker=False))
         assert sent == {(0, 0): 1, (0, 1): 2, (1, 0): 1, (2, 0): 1}
@@ -47,9 +47,9 @@ def test_a_learner_that_keeps_its_model_waits_for_another_one(tmp_path: Path) ->
     private, public = nn.Linear(4, 4), nn.Linear(4, 4)
     expected = public.weight.tolist()
     with logged(tmp_path) as events, syncer_run(tmp_path, fragments=1, overlap=1) as run:
-        waiting, done = in_thread(lambda: join(run.address, private, None, share_model=False).close())
+        waiting, done = in_thread(lambda: join(private, None, address=run.address, share_model=False).close())
         wait_for(lambda: any("--share-model" in str(event) for event in events("waiting")), "it says why it waits")
-        with join(run.address, public, None):
+        with join(public, None, address=run.address):
             waiting.join()
     assert done == [None]
     assert private.weight.tolist() == expected
@@ -96,7 +96,7 @@ def test_missing_arguments_come_from_the_environment(
         join(Model(), None)
     monkeypatch.setenv("DILOCO_BROKER", broker)
     monkeypatch.setenv("DILOCO_NAME", "from-outside")
-    session = join(None, Model(), None)
+    session = join(Model(), None, address=None)
     session.abort()
     assert (session.name, session.run) == ("from-outside", "r")
     monkeypatch.setenv("DILOCO_RUN", "other")
@@ -109,7 +109,7 @@ def test_missing_arguments_come_from_the_environment(
 
 def test_a_refusal_is_raised_with_the_syncers_reason(broker: str, syncer: ManualSyncer) -> None:
     with pytest.raises(Refused, match="wide"):
-        join(broker, nn.Linear(2, 2), None, run="r")
+        join(nn.Linear(2, 2), None, address=broker, run="r")
 
 
 def test_a_plan_that_both_sides_cut_differently_is_refused(broker: str, syncer: ManualSyncer) -> None:

@@ -84,7 +84,7 @@ def test_a_joiner_without_moments_raises_its_rate_over_its_first_steps(me: Train
 def test_the_answers_of_a_bf16_model_are_measured_from_what_it_holds(broker: str) -> None:
     model = nn.Linear(30, 20, bias=False).bfloat16()
     quantized = settings(fragments=1, codec_up="int4", codec_down="int4", outer_lr=0.7)
-    with ManualSyncer(broker, quantized) as syncer, join(broker, model, None, run="r") as session:
+    with ManualSyncer(broker, quantized) as syncer, join(model, None, address=broker, run="r") as session:
         wait_for_call(session, syncer.call())
         model.weight.data += 0.1234
         session.step(tokens=1)

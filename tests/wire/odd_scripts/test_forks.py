@@ -189,7 +189,7 @@ def test_a_join_whose_thread_dies_reports_it_at_once(broker: str) -> None:
 def test_what_was_not_stepped_is_not_sent(broker: str) -> None:
     model = model_of(-1.0)
     optimizer = torch.optim.SGD(trained_of(model), lr=0.25)
-    with syncer_at(broker) as syncer, join(broker, model, optimizer, name="me", run="r") as session:
+    with syncer_at(broker) as syncer, join(model, optimizer, address=broker, name="me", run="r") as session:
         wait_for_call(session, syncer.call())
         for _ in range(3):
             trained(model, optimizer, float("inf"))
@@ -208,7 +208,7 @@ def test_a_learner_whose_model_changes_leaves_with_a_message(broker: str) -> Non
     optimizer = torch.optim.SGD(trained_of(model), lr=0.25)
 
     def script() -> None:
-        with join(broker, model, optimizer, name="me", run="r") as session:
+        with join(model, optimizer, address=broker, name="me", run="r") as session:
             optimizer.add_param_group({"params": [nn.Parameter(torch.ones(3, dtype=torch.float32, device="cpu"))]})
             while True:  # the structure is compared once a second
                 trained(model, optimizer)
