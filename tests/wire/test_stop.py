@@ -61,7 +61,7 @@ def test_the_length_and_an_early_end_survive_restarts(
         assert run_command(["stop", str(folder), "--broker", run.address]) == 0
         assert_mentions(capsys.readouterr().out, "finished", "step 30", 60)
 
-        restart(run, folder)
+        restart(run, folder, serve_finished=True)
         status = read_summary(RunFolder(folder))
         assert_mentions(status.metrics.ended_early or "", "operator")
         assert_mentions(line(status), "finished", "30/60", "1.50 of 3", status.metrics.ended_early)
