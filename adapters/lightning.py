@@ -225,7 +225,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 self._training.step(self._pending.take(), loss, batch)
             self._log_run_metrics(trainer)
             if self._epochs is not None and self._training.may_end_epoch and self._epochs.is_epoch_over:
-                trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+                self._end_epoch_early(trainer, batch_idx)
         elif not pl_module.automatic_optimization:
             self._pending.watch_gradients()
         self._continue_or_stop(trainer)
@@ -310,6 +310,14 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         finally:
             self._is_scheduling = False
             trainer.accumulate_grad_batches = current
+
+    def _end_epoch_early(self, trainer: Trainer, batch_idx: int) -> None:
+        loop = trainer.fit_loop.epoch_loop
+        was_last_batch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
+        loop.batch_progress.is_last_batch = True
+        if not was_last_batch:  # Lightning has already passed the point where it steps the schedulers of an epoch
+            loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+            self._training.set_rates(advance=False)
 
     def _step_schedulers(self, trainer: Trainer, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         with self._scheduling(trainer):

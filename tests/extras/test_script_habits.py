@@ -160,6 +160,12 @@ def test_a_learner_that_restarts_after_the_unfreezing_trains_the_backbone(run: S
     assert Unfreezes().fit(run.address, stop_at(1)).backbone.weight.grad is not None
 
 
+def test_a_local_scheduler_steps_when_the_run_ends_an_epoch(run: SyncerRun) -> None:
+    Net().fit(run.address, stop_at(6), stop_run=False)  # the next learner's first epoch is cut short
+    net = TwoSchedulers().fit(run.address, stop_at(15))
+    assert net.lr_schedulers()[1].last_epoch == 1
+
+
 def test_an_optimizer_with_stale_parameters_is_refused(run: SyncerRun) -> None:
     class ReplacesHead(Net):
         def on_fit_start(self) -> None:
