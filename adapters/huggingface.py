@@ -8,6 +8,7 @@ of them are private and may change in any release, so the callback checks that t
 from __future__ import annotations
 
 import glob
+import json
 import math
 import sys
 import threading
@@ -21,6 +22,7 @@ from typing import Any
 
 from torch import Tensor, distributed
 
+from ..common.epochs import AHEAD_FRACTION
 from ..common.errors import DilocoError, MissingLibrary, SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
@@ -90,6 +92,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._epochs: RunEpochs | None = None
         """Set if the run assigns the rows. Epochs and intervals then follow the run instead of this learner."""
         self._last_checkpoint_step = 0
+        self._steps_per_epoch: int | None = None
+        """Set if the script's length is given in epochs."""
         self._has_side_checkpoint = False
         """Whether this learner resumes from its own checkpoint beside the output, instead of the script's choice."""
         self.is_training = False
@@ -168,15 +172,23 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "share_model": not self._has_side_checkpoint,
         }
         model = with_outside_parameters(trainer.model, trainer.optimizer, trainer)
+        self._steps_per_epoch = steps_per_epoch if options["epochs"] else None
+        resumed_step = _resumed_step(state, self._steps_per_epoch)
         training = Training(
             model,
             trainer.optimizer,
-            state.global_step + state.stateful_callbacks.get(_STATE_KEY, {}).get("step_offset", 0),
+            resumed_step,
             options | self._options,
             can_share=can_share_rows(train_dataloader),
         )
         self._training = training
         self.session = training.session
+        is_from_elsewhere = state.stateful_callbacks.get(_STATE_KEY, {}).get("run") != self.session.run
+        is_ahead = resumed_step > training.script_step + 1 + AHEAD_FRACTION * training.script_steps
+        if self.session.finished or (is_from_elsewhere and is_ahead):
+            # The checkpoints that the Trainer would delete may be better than those that it is going to save.
+            training.cleanup.callback(setattr, args, "save_total_limit", args.save_total_limit)
+            args.save_total_limit = None
         self._continue_numbering(state)
         self._record_progress(state)
         self._resumed_step = state.global_step
@@ -264,7 +276,11 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
     def _record_progress(self, state: TrainerState) -> None:
         """Store how far the run is ahead of this learner's steps. That stays valid if the script continues alone."""
-        state.stateful_callbacks[_STATE_KEY] = {"step_offset": self._training.script_step - state.global_step}
+        state.stateful_callbacks[_STATE_KEY] = {
+            "run": self.session.run,
+            "step_offset": self._training.script_step - state.global_step,
+            "steps_per_epoch": self._steps_per_epoch,
+        }
 
     def _continue_numbering(self, state: TrainerState) -> None:
         """In mid-job, count on from the directory's last checkpoint, so that get_last_checkpoint() finds the newest."""
@@ -367,7 +383,12 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
                 "checkpoint_ignored", message=f"{shared} holds another site's local tensors; this one {instead}"
             )
             return newest
-        return newest if checkpoint is True and newest else checkpoint
+        if checkpoint is not True or not newest:
+            return checkpoint
+        # An earlier job's checkpoint would bring back that job's learning rate.
+        users_newest = get_last_checkpoint(str(shared)) if shared.is_dir() else None
+        is_left_over = users_newest is not None and _run_of(users_newest) != _run_of(newest)
+        return checkpoint if is_left_over else newest
 
     def _cap_resumed_epoch(
         self, init_state: Callable[..., tuple[int, int]], *args: Any, **kwargs: Any
@@ -530,6 +551,28 @@ def install(trainer: Any, callback: DilocoCallback) -> None:
         trainer.add_callback(callback)
     if getattr(trainer.train, "func", None) != callback.train:  # attach() may be called twice
         trainer.train = partial(callback.train, trainer, trainer.train)
+
+
+def _resumed_step(state: TrainerState, steps_per_epoch: int | None) -> int:
+    """Return how many of this script's steps the loaded checkpoint has completed, or 0 without a checkpoint.
+
+    A job in epochs has more steps on fewer GPUs, as when `diloco up` divides them. Its progress is converted.
+    """
+    recorded = state.stateful_callbacks.get(_STATE_KEY, {})
+    step: int = state.global_step + recorded.get("step_offset", 0)
+    if not (step and steps_per_epoch):
+        return step
+    epochs: float = step / (recorded["steps_per_epoch"] or steps_per_epoch) if recorded else state.epoch
+    return round(epochs * steps_per_epoch)
+
+
+def _run_of(checkpoint: str) -> str | None:
+    """Return the name of the run that saved a checkpoint, or None if there was none or the checkpoint is incomplete."""
+    try:
+        state = json.loads((Path(checkpoint) / "trainer_state.json").read_bytes())
+        return str(state["stateful_callbacks"][_STATE_KEY]["run"])
+    except (OSError, ValueError, KeyError):
+        return None
 
 
 def _last_checkpoint_step(directory: str) -> int:

@@ -101,6 +101,10 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._pending, self._steps = PendingTokens([]), 0
         self._script_accumulation = 1
         self._step_offset = 0
+        self._has_lone_checkpoint = False
+        """Whether fit() has loaded a checkpoint that was saved outside a run."""
+        self._checkpoint_ends_epoch = False
+        """Whether it follows an epoch's last batch. Lightning also counts an epoch that `max_steps` has cut short."""
         self._epochs: RunEpochs | None = None
         """Set if the run assigns the rows. Epochs and validation then follow the run instead of this learner."""
         self._loaders: Any = None
@@ -157,6 +161,12 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
         resumed_step = _own_steps(trainer) + self._step_offset if trainer.global_step else 0
+        if self._has_lone_checkpoint and options.get("epochs") and math.isfinite(epoch_steps):
+            # An epoch has more steps on fewer GPUs, as when `diloco up` divides them. Then only the epoch is reliable.
+            epoch_start = int(trainer.current_epoch * epoch_steps)
+            earliest = epoch_start if self._checkpoint_ends_epoch else epoch_start - epoch_steps
+            if not earliest <= resumed_step <= epoch_start + epoch_steps:
+                resumed_step = epoch_start
         with _exiting_on_sigterm():
             if trainer.received_sigterm:
                 sys.exit(128 + signal.SIGTERM)
@@ -272,6 +282,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         if trainer.state.fn == "fit":  # validate() and test() restore no step count
             self._step_offset = checkpoint.get(_OFFSET_KEY, 0)
+            self._has_lone_checkpoint = _OFFSET_KEY not in checkpoint
+            batches = checkpoint.get("loops", {}).get("fit_loop", {}).get("epoch_loop.batch_progress", {})
+            self._checkpoint_ends_epoch = batches.get("is_last_batch", False)
         saved_by = checkpoint.get(_COPY_KEY)
         is_of_other_copy = saved_by and copy_number() and saved_by != copy_number()
         if is_of_other_copy and (self._options | launcher_options()).get("local"):

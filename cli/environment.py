@@ -85,8 +85,9 @@ def from_environment(ctx: click.Context) -> list[str]:
 def _name_variables(ctx: click.Context, message: str) -> str:
     """Rewrite an error message to name the variables that supplied its options.
 
-    If the message contains only an option's value, the variable's name is appended.
+    If the message contains only an option's value, the variable's name is appended, unless it names one already.
     """
+    names_variable = ENV_PREFIX in message
     for option in _options(ctx.command):
         name = str(option.name)
         if ctx.get_parameter_source(name) is not ParameterSource.ENVIRONMENT:
@@ -95,7 +96,7 @@ def _name_variables(ctx: click.Context, message: str) -> str:
         message, replaced = re.subn(rf"(?<![\w-])(?:{flags})(?![\w-])", variable(name), message)
         value = ctx.params.get(name)
         # A run's name may occur in the message by chance.
-        if replaced or name == "run" or not isinstance(value, str | Path):
+        if replaced or names_variable or name == "run" or not isinstance(value, str | Path):
             continue
         if re.search(rf"(?<!\w){re.escape(printable(str(value)))}(?!\w)", message):
             message = f"{message.removesuffix('.')} (from {variable(name)})"

@@ -20,6 +20,8 @@ from .config import MAX_DATASET_SIZE, Compensation, ScriptLength
 
 Range = tuple[int, int]
 """A half-open range [start, stop) of positions in the sequence of all epochs' rows."""
+AHEAD_FRACTION = 0.05
+"""A checkpoint may be ahead of the run by this part of the job without a warning, since learners estimate progress."""
 ASSIGNED_RANGES, REPORTED_RANGES = 8, 32
 """Limits per heartbeat: the syncer assigns a learner up to ASSIGNED_RANGES ranges of rows, and a learner reports
 the last REPORTED_RANGES ranges that it has trained on."""

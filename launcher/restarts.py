@@ -20,7 +20,7 @@ MAX_FAILURES_BEFORE_MERGE, MAX_FAILURES = 5, 10
 the run's first merge, the limit is MAX_FAILURES_BEFORE_MERGE."""
 SCRIPT_HEALTHY_SECONDS, MAX_SCRIPT_FAILURES = 600.0, 3
 """A user's script is not restarted after MAX_SCRIPT_FAILURES failures. Running for SCRIPT_HEALTHY_SECONDS resets the
-count.
+count, if the script has joined.
 
 A bug in a script can occur at any step, so counting only failures at startup would restart it forever.
 """
@@ -169,7 +169,8 @@ def _count_failures(role: Role, ended: Exit, failures: int) -> int:
     if not ended.is_failure:
         return failures if role is Role.SCRIPT else 0
     if role is Role.SCRIPT:
-        return 1 if ended.ran_seconds >= SCRIPT_HEALTHY_SECONDS else failures + 1
+        was_healthy = ended.has_joined and ended.ran_seconds >= SCRIPT_HEALTHY_SECONDS
+        return 1 if was_healthy else failures + 1
     by_itself = ended.code > 0 or -ended.code in _CRASHES
     failed_at_startup = by_itself and ended.ran_seconds < STARTUP_SECONDS
     # Until a learner has joined, even a kill from outside counts: the OOM killer would strike at each start.

@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from ...common.config import RunSettings, TaskSettings
+from ...common.epochs import AHEAD_FRACTION
 from ...common.errors import Malformed
 from ...common.net.frames import most_learners, unpack_layout
 from ...common.net.messages import Hello, LearnerHeartbeat, Who
@@ -23,8 +24,6 @@ from ..rounds.rounds import Rounds
 from .leader import JoinVerdict, Leader, Reply
 from .start_gate import StartGate, site_of
 
-AHEAD_FRACTION = 0.05
-"""A checkpoint may be ahead of the run by this part of the job without a warning, since learners estimate progress."""
 _SAME_DATA = (
     ". If that is not intended, start again with an exact copy of the data on each machine, or pass --share-data to "
     "`diloco up` and omit --data elsewhere"

@@ -413,9 +413,44 @@ def test_a_learner_that_returns_after_the_end_saves_the_final_model(run: SyncerR
         train_and_save(Script("huggingface", run.address, during_step=crash_in_step(6)), max_steps=10)
     run.core.end_of_run.serves_until_stopped = True
     Script("huggingface", run.address).train(max_steps=10, eval_strategy="no")
-    assert not train_and_save(Script("huggingface", run.address), max_steps=10).rates
+    assert not train_and_save(Script("huggingface", run.address), max_steps=10, save_total_limit=1).rates
+    assert Path("out/checkpoint-5").is_dir(), "it may be the best one"
     saved = load_file(f"{get_last_checkpoint('out')}/model.safetensors")["linear.weight"]
     assert torch.equal(saved, final_weight(run))
+
+
+@both
+def test_a_checkpoint_with_a_larger_batch_resumes_at_its_epoch(run: SyncerRun, library: str) -> None:
+    if library == "huggingface":
+        length: dict[str, Any] = {"max_steps": -1, "num_train_epochs": 6}
+        larger: dict[str, Any] = {"gradient_accumulation_steps": 2, "save_strategy": "epoch"}
+    else:
+        length = {"max_steps": -1, "max_epochs": 6}
+        larger = {"accumulate_grad_batches": 2, "enable_checkpointing": True}
+    with pytest.raises(InterruptedError):
+        Script(library, None, during_step=crash_in_step(41)).train(**length, **larger)
+    (checkpoint,) = [*Path().glob("out/checkpoint-20"), *Path().glob("checkpoints/*step=20.ckpt")]
+    assert len(Script(library, run.address).train(resume=str(checkpoint), **length).rates) == 20
+
+
+def test_a_checkpoint_that_is_ahead_of_the_run_is_not_deleted(run: SyncerRun) -> None:
+    with pytest.raises(InterruptedError):
+        train_and_save(Script("huggingface", None, during_step=crash_in_step(46)))
+    with pytest.raises(InterruptedError):  # this starts the run from scratch
+        Script("huggingface", run.address, during_step=crash_in_step(1)).train()
+    train_and_save(Script("huggingface", run.address), resume=True, save_total_limit=1)
+    assert Path("out/checkpoint-45").is_dir()
+
+
+def test_a_copy_ignores_its_checkpoint_of_an_earlier_job(
+    broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Script("huggingface", None).train(max_steps=3, save_strategy="epoch")
+    monkeypatch.setenv("DILOCO_COPY", "2")
+    for resume, optimizer_steps in ((False, 1), (True, 4)):
+        script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1), stop_run=False)
+        script.train(resume=resume, save_strategy="epoch", eval_strategy="no")
+        assert script.trainer.optimizer.state[script.net.linear.weight]["step"] == optimizer_steps
 
 
 def test_copies_that_resume_from_one_checkpoint_are_independent(
@@ -441,10 +476,11 @@ def test_each_copy_resumes_from_its_own_checkpoint(
     broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Script("huggingface", None).train(max_steps=3, save_strategy="epoch")
-    for copy, reached in (("2", 4), ("2", 5), ("1", 4)):
+    for copy, reached in (("1", 4), ("2", 5), ("2", 6), ("1", 5)):
         monkeypatch.setenv("DILOCO_COPY", copy)
         script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1), stop_run=False)
         assert script.train(resume=True, save_strategy="epoch", eval_strategy="no").trainer.state.global_step == reached
+        assert script.trainer.optimizer.state[script.net.linear.weight]["step"] == reached
 
 
 def test_sigterm_keeps_the_newest_checkpoint_and_does_not_load_the_best(run: SyncerRun, tmp_path: Path) -> None:

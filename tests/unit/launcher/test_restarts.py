@@ -68,3 +68,12 @@ def test_the_delay_doubles_up_to_its_limit_and_a_long_life_resets_it() -> None:
         delays.append(history.delay_seconds)
     assert delays == [0.5, 1, 2, 4, 8, 16, 30, 30, 0.5]
     assert history.failures == 0
+
+
+def test_a_script_that_always_fails_before_joining_is_given_up_on_however_long_it_loads() -> None:
+    history = ExitHistory(exits=1)
+    actions = []
+    for _ in range(3):
+        action, history = decide(Role.SCRIPT, Exit(1, 700), history, RunStage.TRAINING)
+        actions.append(action)
+    assert actions == [ExitAction.RESTART, ExitAction.RESTART, ExitAction.GIVE_UP]
