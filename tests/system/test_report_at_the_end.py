@@ -74,7 +74,11 @@ def test_an_evaluator_that_starts_again_after_the_end_shows_it_again_and_ends_we
 
 def test_an_evaluator_whose_syncer_is_back_to_tell_the_end_ends_well(finished: tuple[Path, Process]) -> None:
     place, _ = finished
-    with running_broker() as broker, evaluator(place, broker, "--report") as again, syncer(place, broker) as served:
+    with (
+        running_broker() as broker,
+        evaluator(place, broker, "--report") as again,
+        syncer(place, broker, "--serve-finished") as served,
+    ):
         assert served.wait(60) == 0, served.output
         assert again.wait(60) == 0, again.output
         check_shown(place, again)
