@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,6 +14,7 @@ from ..common.errors import DilocoError, SettingError
 from ..common.process import outcome
 from ..common.process.signals import handle_stop_signals, stop_exit_code
 from . import reaper
+from .wrappers import send_signal, suspend_wrappers
 
 
 def run_learner_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
@@ -32,6 +34,8 @@ def run_learner_command(command: Sequence[str], environment: Mapping[str, str]) 
     def forward(number: int, _frame: object) -> None:
         signals.append(number)
         for child in children:
+            if number == signal.SIGTERM:
+                send_signal(suspend_wrappers(child.pid, outcome.recorded_pids(Path(folder))), number)
             child.send_signal(number)
 
     handle_stop_signals(forward)

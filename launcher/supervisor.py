@@ -27,6 +27,7 @@ from .preflight import Prepared
 from .restarts import Exit, ExitAction, Role, RunStage
 from .run_events import RunEvents
 from .run_storage import may_have_begun
+from .wrappers import suspend_wrappers
 
 log = get_logger("up")
 
@@ -366,6 +367,8 @@ class Supervisor:
         self._events.update()
         saving = [name for name in self.learners if self.prepared.command is not None or name in self._events.joined]
         others = [name for name in (*self.learners, "evaluator") if name not in saving]
+        for name, pid in self.processes.running(saving).items():
+            suspend_wrappers(pid, outcome.recorded_pids(programs.outcomes_folder(self.folder, name)))
         killed = self.processes.stop(saving, time.monotonic() + _LEARNERS_SAVE_SECONDS)
         self.killed_learners = tuple(killed)
         killed += self.processes.stop(others, time.monotonic() + _LEARNERS_STOP_SECONDS)

@@ -92,6 +92,11 @@ def recorded(folder: Path) -> list[Outcome]:
     return []
 
 
+def recorded_pids(folder: Path) -> list[int]:
+    """Return the processes that have recorded an outcome in `folder`. Some may have exited."""
+    return [int(path.name) for path in folder.glob("*") if path.name.isdecimal()]
+
+
 def record_output(directory: str) -> None:
     """Tell the launcher that this command's Trainer saves to `directory`."""
     if folder := os.environ.get(VARIABLE):

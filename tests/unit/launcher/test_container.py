@@ -25,6 +25,18 @@ with open("starts", "a") as file:
     is_first = file.tell() == 0
     file.write("x")
 """
+UPLOADING_LEARNER = """
+import signal, sys, threading
+from decoupled_diloco.common.process import outcome
+def upload(*_):
+    threading.Event().wait(0.5)
+    open("uploaded", "w")
+    sys.exit(143)
+signal.signal(signal.SIGTERM, upload)
+outcome.record_join()
+open("ready", "w")
+signal.pause()
+"""
 
 
 def start(folder: Path, script: str) -> subprocess.Popen[str]:
@@ -74,3 +86,15 @@ def test_the_exit_code_tells_a_pause_from_a_shutdown(tmp_path: Path, is_paused: 
         supervisor.terminate()
         assert supervisor.wait() == code
     assert not any((tmp_path / "failures").iterdir())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_learner_behind_a_wrapper_gets_time_to_upload(tmp_path: Path) -> None:
+    (tmp_path / "learner.py").write_text(UPLOADING_LEARNER)
+    wrapper = "import subprocess; subprocess.run([sys.executable, 'learner.py']); open('next-stage', 'w')"
+    with start(tmp_path, wrapper) as supervisor:
+        wait_for((tmp_path / "ready").exists, "the learner has joined")
+        supervisor.terminate()
+        assert supervisor.wait() == 143
+    assert (tmp_path / "uploaded").exists()
+    assert not (tmp_path / "next-stage").exists()
