@@ -67,6 +67,7 @@ def test_only_commands_handle_signals_and_what_a_program_of_the_user_s_imports_d
         "broker/__main__.py",
         "syncer/__main__.py",
         "recipes/process_startup.py",
+        "launcher/container.py",
         "launcher/learner_command.py",
         "launcher/signals.py",
     }
