@@ -109,7 +109,8 @@ def describe_finished_run(config: SyncerConfig, core: SyncerCore) -> str:
     return (
         f"run {config.settings.run} has already finished, at step {core.rounds.clock.t}, and its model is {model}. To "
         "train a new model, choose another run name (DILOCO_RUN, or `run` in Helm), and another output directory if "
-        f"your script has one. To continue this run, raise {limit}"
+        f"your script has one. To continue this run, raise {limit}. To send the final model to learners that missed "
+        "it, pass --serve-finished"
     )
 
 

@@ -128,6 +128,7 @@ class SyncerRun:
             "drain_seconds": 5.0,
             "listen_seconds": 0.2,
             "stop_seconds": 0.1,
+            "serve_finished": True,  # as under `diloco up`, a restarted syncer belongs to the same hub
         }
         config = SyncerConfig(**(fields | more))
         log = get_logger("syncer")
