@@ -608,7 +608,7 @@ class SyncerConfig(Settings):
     open_length: bool = False
     """Whether `settings.steps` is only a default, which the first learner may override."""
     learners: int = setting(0, at_least=0, at_most=10_000)
-    """Expected number of learners. Training starts without those that are over 60 s late. 0 = unknown."""
+    """Expected number of learners. Training waits one to two minutes for those that are late. 0 = unknown."""
     wait_for: int = setting(0, at_least=0, at_most=10_000)
     """Start training once this many learners are connected, however long that takes. It does not change the quorum,
     and a run that has already begun does not wait again."""

@@ -113,7 +113,7 @@ def test_a_syncer_that_comes_back_to_a_finished_run_waits_for_somebody_who_asks_
         wait_for(lambda: run.has_exited, "the syncer has heard the goodbye")
         monkeypatch.setattr(end_of_run, "RETURN_LINGER_SECONDS", 0.1)
         with logged(tmp_path) as events:
-            run.start(drain_seconds=1000.0, serve_finished=True)
+            run.start(drain_seconds=1000.0)
             late = run.learner("late")
             late.wait_finished()
             assert "--steps" in events("already_finished")[0]["message"]
