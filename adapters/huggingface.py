@@ -40,7 +40,15 @@ if find_spec("transformers") is None:
     raise MissingLibrary.of(__name__, "transformers[torch]>=5.6", extra="huggingface")
 
 from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS
-from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import (
+    DefaultFlowCallback,
+    EarlyStoppingCallback,
+    Trainer,
+    TrainerCallback,
+    TrainerControl,
+    TrainerState,
+    TrainingArguments,
+)
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
 log = get_logger("learner")
@@ -222,6 +230,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         for callback in handler.callbacks:
             if isinstance(callback, DefaultFlowCallback):
                 training.wrap(callback, "on_step_end", self._request_due_work)
+            elif isinstance(callback, EarlyStoppingCallback):
+                training.skip_for_same_weights(callback, "on_evaluate")
             elif hasattr(callback, "training_bar") or hasattr(callback, "training_tracker"):
                 self._show_run_progress(callback)
 
@@ -283,8 +293,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         }
 
     def _continue_numbering(self, state: TrainerState) -> None:
-        """In mid-job, count on from the directory's last checkpoint, so that get_last_checkpoint() finds the newest."""
-        if self.session.progress.step > 0 and self._last_checkpoint_step > state.global_step:
+        """In mid-run, count on from the directory's last checkpoint, so that get_last_checkpoint() finds the newest."""
+        is_mid_run = self.session.progress.step > self.session.settings.start_step
+        if is_mid_run and self._last_checkpoint_step > state.global_step:
             state.global_step = self._last_checkpoint_step
             # The Trainer divides its summed losses by the steps since these two.
             self._trainer._globalstep_last_logged = state.global_step  # noqa: SLF001

@@ -2,37 +2,41 @@
 
 from __future__ import annotations
 
-import fcntl
 import math
 import os
+import pickle
 import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import Tensor
 from torch.torch_version import TorchVersion
 
 from ..common.config import ENDLESS_STEPS, RESTART_VARIABLE
 from ..common.errors import MissingLibrary, SettingError
+from ..common.log import get_logger
 from ..common.process import outcome
 from ..learner.arguments import launcher_options
 from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, reseed_order, reseed_workers
-from .output_directory import OutputDirectory
+from .output_directory import SIDE_DIRECTORY, OutputDirectory, wait_for_lock
 from .parameters import with_outside_parameters
 from .run_epochs import RunEpochs
 from .training import Training, can_share_rows, copy_number, require_names, unsupported
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
+
+log = get_logger("learner")
 
 LIBRARIES = [name for name in ("lightning", "pytorch_lightning") if find_spec(name)]
 """Lightning ships as two packages. Each has its own Callback class, which its Trainer may require."""
@@ -43,6 +47,10 @@ _COPY_KEY = "diloco_copy"
 """The checkpoint key that records which of the learners of `diloco up` (1, 2, ...) saved the checkpoint."""
 _OFFSET_KEY = "diloco_step_offset"
 """The checkpoint key that records by how many of the script's steps the run was ahead of the learner's own."""
+_EPOCH_STEPS_KEY = "diloco_steps_per_epoch"
+"""The checkpoint key that records the script's optimizer steps in an epoch, or 0 if they are unknown."""
+_RUN_KEY = "diloco_run"
+"""The checkpoint key that records the name of the run."""
 _TRAINER_NAMES = (
     "fit_loop.on_run_end",
     "fit_loop._combined_loader.flattened",
@@ -95,33 +103,33 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._resuming = ExitStack()
         """Undoes the patches that let fit() resume from a checkpoint beyond its limits, once training begins."""
         self._data_lock = ExitStack()
-        """Keeps the other copies of `diloco up` from preparing their data until this one has loaded its own."""
+        """Keeps other learners from preparing their data until this one has loaded its own."""
         self._is_scheduling = False
         self._is_validating = self._epoch_is_empty = False
         self._pending, self._steps = PendingTokens([]), 0
         self._script_accumulation = 1
         self._step_offset = 0
-        self._has_lone_checkpoint = False
-        """Whether fit() has loaded a checkpoint that was saved outside a run."""
+        self._epoch_steps = 0
+        """The script's optimizer steps in an epoch, or 0 if unknown. Until training starts, those of the checkpoint."""
+        self._run = ""
         self._checkpoint_ends_epoch = False
-        """Whether it follows an epoch's last batch. Lightning also counts an epoch that `max_steps` has cut short."""
+        """Whether the checkpoint follows an epoch's last batch. Lightning also counts an epoch that was cut short."""
         self._epochs: RunEpochs | None = None
         """Set if the run assigns the rows. Epochs and validation then follow the run instead of this learner."""
         self._loaders: Any = None
         """Lightning's CombinedLoader as of the last reseeding, kept to notice when the Trainer reloads its data."""
 
     def prepare_data_in_turn(self, trainer: Trainer) -> None:
-        """Call the script's prepare_data() hooks once no other copy of `diloco up` is writing or loading the data.
+        """Call the script's prepare_data() hooks once no other learner in this directory is writing or loading data.
 
-        Unlike the ranks of DDP, every copy calls them, because each may have its own directory.
+        Unlike the ranks of DDP, every learner calls them, because each may have its own directory.
         """
         hooks = [each.prepare_data for each in (trainer.datamodule, trainer.lightning_module) if each is not None]
         has_own_hook = any(getattr(each, "__qualname__", "") != "DataHooks.prepare_data" for each in hooks)
-        outcomes = os.environ.get(outcome.VARIABLE)
-        if outcomes and has_own_hook and trainer.state.fn == "fit" and trainer.is_global_zero:
-            file = self._data_lock.enter_context(Path(outcomes).with_name("prepare-data.lock").open("a"))
-            fcntl.flock(file, fcntl.LOCK_EX)
-            self._data_lock.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a loader's workers may keep the file open
+        if has_own_hook and trainer.state.fn == "fit" and trainer.is_global_zero:
+            message = "waiting until another learner has prepared and loaded its data"
+            with suppress(OSError):  # in a read-only directory, the learners do not take turns
+                wait_for_lock(Path(SIDE_DIRECTORY, "prepare-data.lock"), self._data_lock, message)
         connector = trainer._data_connector  # noqa: SLF001
         type(connector).prepare_data(connector)
 
@@ -161,12 +169,10 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
         resumed_step = _own_steps(trainer) + self._step_offset if trainer.global_step else 0
-        if self._has_lone_checkpoint and options.get("epochs") and math.isfinite(epoch_steps):
-            # An epoch has more steps on fewer GPUs, as when `diloco up` divides them. Then only the epoch is reliable.
-            epoch_start = int(trainer.current_epoch * epoch_steps)
-            earliest = epoch_start if self._checkpoint_ends_epoch else epoch_start - epoch_steps
-            if not earliest <= resumed_step <= epoch_start + epoch_steps:
-                resumed_step = epoch_start
+        has_epoch_length = math.isfinite(epoch_steps)
+        if resumed_step and options.get("epochs") and has_epoch_length:
+            resumed_step = self._convert_resumed_step(trainer, resumed_step, epoch_steps)
+        self._epoch_steps = epoch_steps if has_epoch_length else 0
         with _exiting_on_sigterm():
             if trainer.received_sigterm:
                 sys.exit(128 + signal.SIGTERM)
@@ -179,6 +185,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 trained_later=_finetuned_parameters(trainer),
             )
         self._training = training
+        self._run = training.session.run
         self.session, self._limits = training.session, _Limits(trainer)
         self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
         self._epoch_is_empty = False
@@ -196,6 +203,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         training.wrap(trainer.fit_loop.epoch_loop, "update_lr_schedulers", partial(self._step_schedulers, trainer))
         for each in _callbacks(trainer, "BaseFinetuning"):
             training.wrap(each, "finetune_function", partial(self._finetune, {}))
+        for each in _callbacks(trainer, "EarlyStopping"):
+            training.skip_for_same_weights(each, "on_train_epoch_end")
+            training.skip_for_same_weights(each, "on_validation_end")
         if pl_module.automatic_optimization:
             _wrap_property(training.cleanup, trainer, "estimated_stepping_batches", self._estimate_steps)
         training.report_copies(trainer.callbacks)
@@ -204,6 +214,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._loaders.reset()  # workers are seeded when they start, and persistent ones would never restart
             iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - it has already begun to read in the old order
         self._claim_directories(trainer)
+        self._continue_checkpoints(trainer)
         training.wrap(trainer.fit_loop, "on_run_end", partial(self._end, trainer))
         training.wrap(trainer.fit_loop.epoch_loop, "_should_check_val_fx", partial(self._should_validate, trainer))
         if trainer.progress_bar_callback is not None:
@@ -268,6 +279,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         checkpoint[_COPY_KEY] = copy_number()
         checkpoint[_OFFSET_KEY] = self._step_offset
+        checkpoint[_EPOCH_STEPS_KEY] = self._epoch_steps
+        checkpoint[_RUN_KEY] = self._run
         if self.session is not None and self._training.active and not self._is_validating:
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
             base = {spec.name for spec in self.session.plan.layout.base}
@@ -282,7 +295,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         if trainer.state.fn == "fit":  # validate() and test() restore no step count
             self._step_offset = checkpoint.get(_OFFSET_KEY, 0)
-            self._has_lone_checkpoint = _OFFSET_KEY not in checkpoint
+            self._epoch_steps = checkpoint.get(_EPOCH_STEPS_KEY, 0)
             batches = checkpoint.get("loops", {}).get("fit_loop", {}).get("epoch_loop.batch_progress", {})
             self._checkpoint_ends_epoch = batches.get("is_last_batch", False)
         saved_by = checkpoint.get(_COPY_KEY)
@@ -309,6 +322,15 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         self._leave(None)
+
+    def _convert_resumed_step(self, trainer: Trainer, step: int, epoch_steps: int) -> int:
+        """Convert a checkpoint's step to this script's. An epoch has more steps on fewer GPUs, or smaller batches."""
+        if self._epoch_steps:
+            return round(step * epoch_steps / self._epoch_steps)
+        # A checkpoint from outside a run does not record its steps per epoch. Trust its step if that fits its epoch.
+        epoch_start = int(trainer.current_epoch * epoch_steps)
+        earliest = epoch_start if self._checkpoint_ends_epoch else epoch_start - epoch_steps
+        return step if earliest <= step <= epoch_start + epoch_steps else epoch_start
 
     @contextmanager
     def _scheduling(self, trainer: Trainer) -> Iterator[None]:
@@ -444,6 +466,19 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         for each in savers:
             each.dirpath = claimed[str(each.dirpath)]
 
+    def _continue_checkpoints(self, trainer: Trainer) -> None:
+        """After a restart without `ckpt_path`, let each ModelCheckpoint take over the files that it saved before.
+
+        It would otherwise save `last-v1.ckpt` beside an outdated `last.ckpt`, and forget its best checkpoint.
+        """
+        if trainer.ckpt_path is not None or not self._training.session.progress.step:
+            return
+        for saver in _callbacks(trainer, "ModelCheckpoint"):
+            saved = _newest_checkpoint(saver) if trainer.is_global_zero else {}
+            state = saved["callbacks"].get(saver.state_key) if saved.get(_RUN_KEY) == self._run else None
+            if state := trainer.strategy.broadcast(state):
+                saver.load_state_dict(state)
+
     def _show_run_progress(self, draw: Callable[..., None], trainer: Trainer, *args: Any) -> None:
         """Make the progress bar count global steps instead of the batches of an epoch."""
         *others, batch_idx = args
@@ -485,14 +520,17 @@ def install(trainer: Trainer, callback: DilocoCallback) -> None:
         trainer.callbacks.insert(len(trainer.callbacks) - len(_callbacks(trainer, "Checkpoint")), callback)
     if copy_number() > 1:
         _move_loggers(trainer)
-    if copy_number():
+    is_launched = outcome.VARIABLE in os.environ
+    if is_launched:
         require_names(package, trainer, ["_data_connector.prepare_data"])
         trainer._data_connector.prepare_data = partial(callback.prepare_data_in_turn, trainer)  # noqa: SLF001
     for saver in _callbacks(trainer, "SaveConfigCallback"):  # LightningCLI fails if its saved configuration exists
         directory = trainer.default_root_dir if trainer.logger is None else trainer.logger.save_dir
         has_own_directory = copy_number() <= 1 or f"learner-{copy_number()}" in str(directory)
         saver.save_to_log_dir &= has_own_directory
-        saver.overwrite |= bool(os.environ.get(RESTART_VARIABLE))
+        # Unlike `diloco up`, `diloco learner` cannot tell whether the file is that of a restart or of a replica.
+        is_replica = is_launched and not copy_number()
+        saver.overwrite |= is_replica or bool(os.environ.get(RESTART_VARIABLE))
 
 
 def _move_loggers(trainer: Trainer) -> None:
@@ -634,6 +672,19 @@ def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:
 def _own_steps(trainer: Trainer) -> int:
     """Return this learner's steps, including those of its checkpoint. Lightning counts a step for each optimizer."""
     return int(trainer.global_step // len(trainer.optimizers))
+
+
+def _newest_checkpoint(saver: Any) -> dict[str, Any]:
+    """Return the newest checkpoint in a ModelCheckpoint's directory, or an empty one if it cannot be read safely."""
+    try:
+        files = [each for each in Path(saver.dirpath).glob(f"*{saver.FILE_EXTENSION}") if each.is_file()]
+        newest = max(files, key=os.path.getmtime, default=None)
+        checkpoint = torch.load(newest, "cpu", weights_only=True, mmap=True) if newest else {}
+    except (OSError, RuntimeError, pickle.UnpicklingError):
+        message = f"cannot read the newest checkpoint in {saver.dirpath}, so new ones are saved beside the old ones"
+        log.warning("checkpoint_ignored", message=message)
+        return {}
+    return checkpoint if "callbacks" in checkpoint else {}
 
 
 def _save_last_step(trainer: Trainer) -> None:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import fcntl
 import os
 import re
+import time
 import zlib
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -28,6 +29,7 @@ log = get_logger("learner")
 SIDE_DIRECTORY = "_diloco"
 """Trainer.push_to_hub() skips names with a leading underscore, which matters if this has to be inside the output."""
 _MOVED = re.compile(rf"(?P<side>.*/{SIDE_DIRECTORY})/learner-(?P<number>\d+)/(?P<relative>.+)")
+_LOCK_POLL_SECONDS = 0.2
 
 
 class Claim(NamedTuple):
@@ -91,6 +93,15 @@ class OutputDirectory:
         if number == self._wanted_number:
             return self._wanted
         return str(self._side / f"learner-{number}" / self._relative)
+
+
+def wait_for_lock(path: Path, cleanup: ExitStack, waiting_message: str) -> None:
+    """Lock a file as soon as no other learner holds it, and delete it when `cleanup` closes. Raises OSError."""
+    if _try_lock(path, cleanup):
+        return
+    log.info("waiting_for_lock", file=str(path), message=waiting_message)
+    while not _try_lock(path, cleanup):
+        time.sleep(_LOCK_POLL_SECONDS)
 
 
 def _device(path: Path) -> int:

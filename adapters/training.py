@@ -163,6 +163,22 @@ class Training:
 
         wrap(self.cleanup, owner, method, note_call)
 
+    def skip_for_same_weights(self, callback: Any, hook: str) -> None:
+        """Until close(), skip a callback's hook if nothing was merged since its previous call.
+
+        An evaluation then repeats its previous result, as during an outage, which early stopping takes for a plateau.
+        """
+        judged_versions = None
+
+        def call(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            nonlocal judged_versions
+            if self.session.versions == judged_versions:
+                return None
+            judged_versions = self.session.versions
+            return original(*args, **kwargs)
+
+        wrap(self.cleanup, callback, hook, call)
+
     def follow(self, scheduler: Any, period: float = 1) -> None:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
         self._has_scheduler = True

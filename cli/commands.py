@@ -270,7 +270,7 @@ def _run_learner(context: click.Context, command: tuple[str, ...], options: dict
         given |= ScriptOptions.of(options).script_environment(options["run"], share_model=share_model)
         if isinstance(key := options["key"], KeyText):
             given[variable("key")] = os.fsdecode(key.content)
-        return run_learner_command(command, given)
+        return run_learner_command(command, given, options["name"])
     reject_options(ScriptOptions.types(), "applies only to your own script; add `-- COMMAND`")
     from ..learner.net.discovery import resolve_name
 

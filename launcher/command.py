@@ -43,7 +43,7 @@ class Command:
         )
 
     def for_learner(self, name: str) -> list[str]:
-        return [word.replace("{learner}", name) for word in self.words]
+        return expand(self.words, name)
 
     def save(self, folder: RunFolder) -> None:
         """Save the command for --resume. Only the owner can read the file, because arguments may contain secrets."""
@@ -58,6 +58,11 @@ class Command:
             if saved["folder"] == _identity(folder):
                 return cls([str(word) for word in saved["words"]], Path(saved["directory"]))
         return None
+
+
+def expand(words: Sequence[str], name: str) -> list[str]:
+    """Replace `{learner}` in a command's words with a learner's name."""
+    return [word.replace("{learner}", name) for word in words]
 
 
 def _identity(folder: RunFolder) -> str:

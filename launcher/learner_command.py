@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,11 +15,15 @@ from ..common.errors import DilocoError, SettingError
 from ..common.process import outcome
 from ..common.process.signals import handle_stop_signals, stop_exit_code
 from . import reaper
+from .command import expand
 from .wrappers import send_signal, suspend_wrappers
 
 
-def run_learner_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
+def run_learner_command(command: Sequence[str], environment: Mapping[str, str], name: str | None) -> int:
     """Run `command` with additional environment variables, and forward stop signals to it.
+
+    `{learner}` in the command expands to `name`. The default is the host name, which differs between containers and,
+    unlike a learner's default name, survives a restart.
 
     Returns:
         0 if the run has finished, or the exit code of a stop signal.
@@ -26,6 +31,7 @@ def run_learner_command(command: Sequence[str], environment: Mapping[str, str]) 
     Raises:
         DilocoError: The command failed. The error has the message and exit code of its session's error, if any.
     """
+    command = expand(command, name or socket.gethostname())
     if not shutil.which(command[0]):
         raise SettingError(f"{command[0]!r} is not an executable; pass the full command, such as `python train.py`")
     children: list[subprocess.Popen[bytes]] = []

@@ -16,7 +16,7 @@ jobs:
   make:
     name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ matrix.target == 'test-extras' && 120 || 45 }}
+    timeout-minutes: ${{ (matrix.target == 'test-extras' || matrix.target == 'test-compose') && 120 || 45 }}
     strategy:
       fail-fast: false
       matrix:
@@ -25,6 +25,7 @@ jobs:
     env:
       # The default build of PyTorch includes several GB of CUDA libraries.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      TEST_RESTART_ENGINE: sudo systemctl restart docker
     steps:
       - uses: actions/checkout@v5
         with:

@@ -21,7 +21,7 @@ KEPT = 8
 """This many of the learners that left last, and as many of those that were lost last, are kept at any age."""
 LEFT_SECONDS = 60.0
 """How long a learner that has left is kept, so that a restart continues the counters of its name."""
-OUTAGE_SECONDS = 600.0
+COMEBACK_SECONDS = 600.0
 """How long learners may take to return after an outage or a pause. It equals the default --orphan-timeout."""
 MAX_FORMER = 256
 """Limit of former members at any age, against a flood of names. It rises to the most that were live at once."""
@@ -39,7 +39,7 @@ def expired(members: Membership, now: float, *, is_training: bool) -> list[Membe
     left = [member for member in newest_first if member.state == "left"]
     lost = [member for member in newest_first if member.state == "lost"]
 
-    old = [member for member in lost[KEPT:] if lost[KEPT - 1].heard_at - member.heard_at > OUTAGE_SECONDS]
+    old = [member for member in lost[KEPT:] if lost[KEPT - 1].heard_at - member.heard_at > COMEBACK_SECONDS]
     if is_training:
         old += [member for member in left[KEPT:] if now - member.heard_at > _restart_seconds(member)]
 
@@ -51,4 +51,4 @@ def expired(members: Membership, now: float, *, is_training: bool) -> list[Membe
 
 def _restart_seconds(member: Member) -> float:
     # When a paused run is resumed, its learners start from cold, and may be minutes apart.
-    return OUTAGE_SECONDS if member.is_restored else LEFT_SECONDS
+    return COMEBACK_SECONDS if member.is_restored else LEFT_SECONDS

@@ -8,6 +8,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -223,12 +224,12 @@ def test_sigterm_ends_the_wait_for_other_learners(run: SyncerRun) -> None:
 
 
 CLI_SCRIPT = """
-import json, os, time, torch
+import json, sys, time, torch
 from pathlib import Path
 from lightning.pytorch import LightningModule
 from lightning.pytorch.cli import LightningCLI
 
-copy, data, steps = os.environ["DILOCO_COPY"], Path("data.txt"), []
+copy, data, steps = sys.argv.pop(1), Path("data.txt"), []
 
 class Net(LightningModule):
     def __init__(self):
@@ -250,7 +251,7 @@ class Net(LightningModule):
     def configure_optimizers(self):
         return torch.optim.Adam(self.parameters())
 
-if copy == "2":
+if copy == "learner-2":
     while not data.exists():
         time.sleep(0.05)
     Path("second").touch()
@@ -260,13 +261,22 @@ Path(f"steps-{copy}.json").write_text(json.dumps(steps))
 
 
 @pytest.mark.timeout(600)
-def test_two_copies_of_a_cli_that_downloads_its_data_and_does_not_shuffle(tmp_path: Path) -> None:
+@pytest.mark.parametrize("copies", [2, 1], ids=["both under up", "one under learner"])
+def test_two_copies_of_a_cli_that_downloads_its_data_and_does_not_shuffle(tmp_path: Path, copies: int) -> None:
     (tmp_path / "train.py").write_text(CLI_SCRIPT)
-    options = ["--device", "cpu", "--wait-for", "2", "--broker-port", str(free_port())]
-    with Process(tmp_path, "up", *options, "--", sys.executable, "train.py", "fit") as up:
-        assert up.wait(5 * START_SECONDS) == 0, up.output
+    port = free_port()
+    command = ["--", sys.executable, "train.py", "{learner}", "fit"]
+    options = ["--device", "cpu", "--learners", str(copies), "--wait-for", "2", "--broker-port", str(port)]
+    with ExitStack() as stack:
+        processes = [stack.enter_context(Process(tmp_path, "up", *options, *command))]
+        if copies == 1:
+            learner = ["learner", "--broker", f"tcp://127.0.0.1:{port}", "--name", "learner-2"]
+            processes.append(stack.enter_context(Process(tmp_path, *learner, *command)))
+        for each in processes:
+            assert each.wait(5 * START_SECONDS) == 0, each.output
     assert (tmp_path / "config.yaml").exists()
-    first, second = (json.loads((tmp_path / f"steps-{copy}.json").read_text()) for copy in (1, 2))
+    assert not (tmp_path / "_diloco").exists()
+    first, second = (json.loads((tmp_path / f"steps-learner-{copy}.json").read_text()) for copy in (1, 2))
     assert {row for row, _ in first + second} == set(range(200))
     assert sum(one[0] == other[0] for one, other in zip(first, second, strict=False)) < 10
     assert [first[-1][1], second[-1][1]] == pytest.approx([1, 1], abs=0.1)

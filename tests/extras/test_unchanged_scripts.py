@@ -34,7 +34,7 @@ from torch import Tensor, nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset
 from transformers.trainer_utils import get_last_checkpoint
-from waiting import wait_for
+from waiting import pace, wait_for
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
 both = pytest.mark.parametrize("library", ["huggingface", "lightning"])
@@ -245,15 +245,39 @@ def test_running_out_of_data_finishes_the_run(run: SyncerRun, library: str) -> N
     assert script.holds_final_model(run)
 
 
-@both
-def test_early_stopping_finishes_the_run(run: SyncerRun, library: str) -> None:
-    script = Script(library, run.address)
-    if library == "huggingface":
+def train_without_patience(script: Script) -> None:
+    """Train with an early stopping callback that stops at the second evaluation that it sees."""
+    if script.library == "huggingface":
         script.train(transformers.EarlyStoppingCallback(1, 100.0), metric_for_best_model="loss")
     else:
         script.train(pl.callbacks.EarlyStopping("loss", min_delta=100.0, patience=1))
+
+
+@both
+def test_early_stopping_finishes_the_run(run: SyncerRun, library: str) -> None:
+    versions = []
+
+    def await_merge(script: Script) -> None:
+        versions.append(script.session.versions)
+        if len(versions) > 10 and versions[-1] == versions[10]:
+            pace(1.0)
+
+    script = Script(library, run.address, during_step=await_merge)
+    train_without_patience(script)
     assert len(script.rates) == 20
     assert script.holds_final_model(run)
+
+
+@both
+def test_an_outage_does_not_trigger_early_stopping(run: SyncerRun, library: str) -> None:
+    def interrupt(script: Script) -> None:
+        if len(script.rates) == 1:
+            run.crash()
+        if len(script.rates) == 45:
+            raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        train_without_patience(Script(library, run.address, during_step=interrupt))
 
 
 @both
@@ -399,13 +423,27 @@ def test_the_last_checkpoint_is_final_after_a_restart(run: SyncerRun, library: s
 
     with pytest.raises(InterruptedError):
         train_and_save(Script(library, run.address, during_step=crash))
-    script = train_and_save(Script(library, run.address))
+    train_and_save(Script(library, run.address))
     if library == "huggingface":
         saved = load_file(f"{get_last_checkpoint('out')}/model.safetensors")["linear.weight"]
     else:
-        script.trainer.validate(dataloaders=script.trainer.val_dataloaders, ckpt_path="last")
-        saved = torch.load(script.trainer.ckpt_path)["state_dict"]["net.linear.weight"]
+        saved = torch.load("out/last.ckpt")["state_dict"]["net.linear.weight"]
+        assert len(list(Path("out").iterdir())) == 2, "as alone: the last checkpoint, and the one with its step"
     assert torch.equal(saved, final_weight(run))
+
+
+def test_a_restarted_learner_keeps_the_last_checkpoint_of_another_job(run: SyncerRun) -> None:
+    train_and_save(Script("lightning", None))
+    older = Path("out/last.ckpt").read_bytes()
+    Script("lightning", run.address, during_step=lambda script: script.stop_after(15), stop_run=False).train()
+    train_and_save(Script("lightning", run.address))
+    assert Path("out/last.ckpt").read_bytes() == older
+
+
+def test_a_new_run_keeps_the_step_of_an_earlier_checkpoint(run: SyncerRun) -> None:
+    train_and_save(Script("huggingface", None))
+    script = Script("huggingface", run.address).train(resume="out/checkpoint-20")
+    assert (len(script.rates), script.trainer.state.global_step) == (40, STEPS)
 
 
 def test_a_learner_that_returns_after_the_end_saves_the_final_model(run: SyncerRun) -> None:
@@ -420,15 +458,18 @@ def test_a_learner_that_returns_after_the_end_saves_the_final_model(run: SyncerR
 
 
 @both
-def test_a_checkpoint_with_a_larger_batch_resumes_at_its_epoch(run: SyncerRun, library: str) -> None:
+@pytest.mark.parametrize("is_from_run", [False, True])
+def test_a_checkpoint_with_a_larger_batch_resumes_at_its_epoch(
+    run: SyncerRun, tmp_path: Path, library: str, *, is_from_run: bool
+) -> None:
     if library == "huggingface":
         length: dict[str, Any] = {"max_steps": -1, "num_train_epochs": 6}
         larger: dict[str, Any] = {"gradient_accumulation_steps": 2, "save_strategy": "epoch"}
     else:
         length = {"max_steps": -1, "max_epochs": 6}
         larger = {"accumulate_grad_batches": 2, "enable_checkpointing": True}
-    with pytest.raises(InterruptedError):
-        Script(library, None, during_step=crash_in_step(41)).train(**length, **larger)
+    with syncer_run(tmp_path / "first", steps=30, fragments=2, overlap=1) as first, pytest.raises(InterruptedError):
+        Script(library, first.address if is_from_run else None, during_step=crash_in_step(41)).train(**length, **larger)
     (checkpoint,) = [*Path().glob("out/checkpoint-20"), *Path().glob("checkpoints/*step=20.ckpt")]
     assert len(Script(library, run.address).train(resume=str(checkpoint), **length).rates) == 20
 

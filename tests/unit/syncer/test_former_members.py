@@ -15,7 +15,7 @@ from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.learner_rows import SHOWN_FORMER, shown_learners
 from decoupled_diloco.monitor.read_status import RunStatus, read_summary
 from decoupled_diloco.monitor.watch import table
-from decoupled_diloco.syncer.rounds.former_members import KEPT, MAX_FORMER, OUTAGE_SECONDS
+from decoupled_diloco.syncer.rounds.former_members import COMEBACK_SECONDS, KEPT, MAX_FORMER
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.status.tracker import StatusTracker, SyncerState
 from rounds_driver import SIZES, TOKENS, Worker, driven
@@ -114,7 +114,7 @@ def test_a_large_fleet_that_is_lost_at_once_keeps_its_accounts(*, restarts: bool
 def test_crashes_during_a_partition_do_not_displace_the_learners_that_are_cut_off() -> None:
     fleet = Fleet()
     cut_off = {worker.name for worker in fleet.arrive(20)}
-    fleet.churn(50, OUTAGE_SECONDS / 50, crash=True)
+    fleet.churn(50, COMEBACK_SECONDS / 50, crash=True)
     assert cut_off <= fleet.listed
 
 
@@ -133,7 +133,7 @@ def test_the_learners_of_a_paused_run_have_minutes_to_return() -> None:
     fleet.rounds.stop()
     fleet.wait(DAY_SECONDS)
     fleet.restart_syncer()
-    fleet.wait(OUTAGE_SECONDS - 1)
+    fleet.wait(COMEBACK_SECONDS - 1)
     assert len(fleet.listed) == 20
     fleet.wait(2)
     assert len(fleet.listed) == KEPT

@@ -106,7 +106,7 @@ def test_a_learner_that_was_silent_so_long_that_it_was_forgotten_joins_again(
     run: SyncerRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(former_members, "KEPT", 0)
-    monkeypatch.setattr(former_members, "OUTAGE_SECONDS", -1)
+    monkeypatch.setattr(former_members, "COMEBACK_SECONDS", -1)
     a = run.learner("a", merges=0)
     a.wait_joined()
     a.alter = dropping(Message)
