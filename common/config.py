@@ -107,7 +107,7 @@ AdoptName = Literal["overwrite", "rebase", "hybrid"]
 HYBRID_STEPS = 4
 """With --adopt hybrid, a learner keeps up to this many steps taken since its delta, on top of the merged fragment. With
 more, all are overwritten. Keeping them lowered the loss after one step, and raised it after 16."""
-Compensation = Literal["batch", "passes", "off"]
+Compensation = Literal["auto", "batch", "passes", "off"]
 InnerOptimizerName = Literal["adamw", "muon"]
 PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
 ALL_LEARNERS = -1
@@ -319,10 +319,11 @@ class RunSettings(Settings):
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
     overwrite."""
-    compensation: Compensation = "batch"
+    compensation: Compensation = "auto"
     """How learners that share a job reach the model of one machine. passes: divide the steps, hold the peak learning
-    rate for longer, and train extra passes (none with two learners, 59% more with four). batch: the same, but a job of
-    up to 500 steps first divides its gradient accumulation. off: keep the script's batch, passes and schedule."""
+    rate for longer, and train extra passes, most of all in a short job. batch: the same, but first divide the gradient
+    accumulation. auto: batch for a job of up to 500 steps, and passes for a longer one. off: keep the script's batch,
+    passes and schedule."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""

@@ -7,7 +7,7 @@ report the ranges that they have trained on (learner/state/row_queue.py).
 Each of M learners trains on 1 / M of the rows, in smaller steps or in fewer. A short job divides its gradient
 accumulation first, which keeps the script's global batch and schedule. The factor that is left is the *step divisor*,
 for which extra passes and a later decay (learner/lr_scaling.py) compensate. For example, eight learners divide an
-accumulation of 2 by two, and have a step divisor of four.
+accumulation of 2 by two, and have a step divisor of four. If that leaves too few steps, they make more passes.
 """
 
 from __future__ import annotations
@@ -36,11 +36,22 @@ MAX_LEARNERS = 8
 SHORT_JOB_STEPS = 500
 """Learners divide the batch of a job with up to this many steps, and the steps of a longer one. Dividing the batch
 improved jobs of 60 to 400 steps, but harmed two of 768 steps with small batches."""
-FEW_STEPS, FEW_CYCLES = 100, 5
-"""A job that is divided down to FEW_STEPS steps per learner, or has fewer than FEW_CYCLES cycles, gets a warning. Such
-jobs have ended worse than on one machine."""
-MOST_STEPS = 0.85
+FLOOR_FRACTION = 2 / 3
+FLOOR_STEPS = 250
+"""Each learner takes at least FLOOR_FRACTION of the script's steps, or FLOOR_STEPS if that is fewer. With half of its
+120 steps, a LoRA job made only three quarters of its progress (docs/method/results.md#without-accumulation)."""
+FLOOR_MAX_FACTOR = 2.4
+FLOOR_MAX_PASSES = 4
+"""Repeated rows can overfit, so the floor extends the epochs at most this many times, and to at most this many passes.
+That is just enough for four learners and one epoch, or two learners and the Trainer's default of three."""
+FEW_STEPS = 100
+FEW_CYCLES = 5
+"""A job gets a warning if those limits leave it FEW_STEPS steps per learner, or if it has fewer than FEW_CYCLES cycles.
+Such jobs have ended worse than on one machine."""
+ENOUGH_FRACTION = 0.55
 """A learner that takes this fraction of its script's steps gets no warning about having too few."""
+MOST_STEPS = 0.85
+"""With this fraction of its script's steps, a learner hardly cuts the script's counters and schedule short."""
 
 
 class Job(NamedTuple):
@@ -64,7 +75,8 @@ class Job(NamedTuple):
     def of(cls, length: ScriptLength, compensation: Compensation) -> Job | None:
         """Return the job that learners with this script share, or None if each takes all of its steps in full."""
         is_short = length.steps <= SHORT_JOB_STEPS
-        accumulation_steps = length.accumulation_steps if is_short and compensation == "batch" else 1
+        divides_batch = compensation == "batch" or (compensation == "auto" and is_short)
+        accumulation_steps = length.accumulation_steps if divides_batch else 1
         keeps_steps = is_short and not length.in_epochs
         can_end_sooner = accumulation_steps > 1 or not keeps_steps
         is_amount_of_data = length.in_epochs or (length.share_steps and compensation != "off")
@@ -88,14 +100,24 @@ class Job(NamedTuple):
     def epoch_factor(self, step_divisor: float, compensation: Compensation) -> float:
         """Return the factor by which to extend the epochs, if the steps would otherwise be divided by `step_divisor`.
 
-        >>> [round(Job(800, 1.0, 800, 100).epoch_factor(divisor, "passes"), 2) for divisor in (1, 2, 3, 4, 8, 16)]
+        >>> [round(Job(8000, 1.0, 8000, 1000).epoch_factor(divisor, "auto"), 2) for divisor in (1, 2, 3, 4, 8, 16)]
         [1.0, 1.0, 1.31, 1.59, 2.52, 2.52]
+        >>> [round(Job(800, 1.0, 800, 100).epoch_factor(divisor, "auto"), 2) for divisor in (1, 2, 3, 4, 8, 16)]
+        [1.0, 1.33, 2.0, 2.4, 2.52, 2.52]
         """
         if self.keeps_steps:
             return max(1.0, step_divisor)
-        if compensation == "off" or step_divisor <= FREE_DIVISOR:
+        if compensation == "off":
             return 1.0
-        return math.pow(min(step_divisor, MAX_LEARNERS) / FREE_DIVISOR, EPOCH_FACTOR_EXPONENT)
+        usual = math.pow(min(step_divisor, MAX_LEARNERS) / FREE_DIVISOR, EPOCH_FACTOR_EXPONENT)
+        for_floor = step_divisor * min(FLOOR_FRACTION, FLOOR_STEPS / self.steps)
+        floor_limit = min(FLOOR_MAX_FACTOR, FLOOR_MAX_PASSES / self.epochs)
+        return max(1.0, usual, min(for_floor, floor_limit))
+
+    def are_too_few(self, steps: int) -> bool:
+        """Return whether this many steps per learner are likely to give a worse model than the script alone."""
+        script_steps = (1 - self.start_fraction) * self.steps
+        return steps <= FEW_STEPS and steps < ENOUGH_FRACTION * script_steps
 
     def step_divisor(self, learners: int) -> float:
         """Return the global batch of this many equally fast learners, as a multiple of the script's batch."""
@@ -111,7 +133,8 @@ class Job(NamedTuple):
         work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({self.steps} steps)"
         steps = self.global_steps(learners, compensation)
         epoch_factor = self.epoch_factor(self.step_divisor(learners), compensation)
-        divides_batch, divides_steps = self.accumulation_steps > 1, steps < MOST_STEPS * self.steps
+        divides_batch = self.accumulation_steps > 1
+        divides_steps = steps < MOST_STEPS * self.steps
         if learners == 1:
             text = f"the run has {work}, which any learners that join will share"
         else:
@@ -128,10 +151,13 @@ class Job(NamedTuple):
         if compensation != "off" and (divides_steps or not divides_batch):
             text += "; to make up for the fewer steps, the learning rate then decays later"
             if epoch_factor > 1:
-                text += f", and they make up to {epoch_factor * self.epochs:.3g} passes over the data"
+                text += (
+                    f", and they make up to {epoch_factor * self.epochs:.3g} passes over the data, which takes longer "
+                    "and can overfit"
+                )
             text += " (--compensation off prevents that)"
-        if divides_steps and steps <= FEW_STEPS:
-            text += "; a job this short has few merges and can end worse than on one machine, so train more epochs"
+        if self.are_too_few(steps):
+            text += "; so few steps can end worse than on one machine, so use gradient accumulation or fewer learners"
         return text
 
 

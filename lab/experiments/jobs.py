@@ -1,4 +1,4 @@
-"""Ordinary training jobs for the same-job suite: one epoch, at a learning rate that a script's author might choose."""
+"""Ordinary training jobs for the same-job suite, each at a learning rate that a script's author might choose."""
 
 from __future__ import annotations
 
@@ -80,6 +80,8 @@ class TrainingJob:
     optimizer: Callable[..., torch.optim.Optimizer] = partial(torch.optim.AdamW, weight_decay=0.0, fused=True)
     accumulation_steps: int = 1
     """The number of micro-batches in `batch_size`."""
+    epochs: int = 1
+    """The number of passes over the data in `steps`."""
 
     def rate(self, fraction: float) -> float:
         return self.lr * self.schedule(fraction)
@@ -199,6 +201,16 @@ def _resnet(rows: int, _text: Path | None) -> Problem:
     return Problem(task.model(seed), next(task.batches(seed, "all", 1)), task.held_out("B", 4000, 0))
 
 
+def _noisy(rows: int, _text: Path | None) -> Problem:
+    """A classifier that overfits within a few epochs, because 15% of its labels are wrong."""
+    held_out = 4000
+    inputs = torch.randn(held_out + rows, 128, device="cpu")
+    is_wrong = torch.rand(len(inputs), device="cpu") < 0.15
+    labels = (inputs.sum(1) > 0) ^ is_wrong
+    model = nn.Sequential(nn.Linear(128, 256), nn.ReLU(), nn.Linear(256, 2))
+    return _split(model, (inputs, labels.long()), held_out)
+
+
 def _gpt_optimizer(parameters: list[Tensor]) -> torch.optim.Optimizer:
     groups = [
         {"params": [each for each in parameters if each.ndim >= 2], "weight_decay": 0.1},
@@ -231,4 +243,14 @@ JOBS = {
     "minilm-120": replace(_MINILM, steps=120, batch_size=32, lr=1e-4, accumulation_steps=8),
     "lstm-400": TrainingJob(_lstm, 400, 32, 3e-3, lambda _: 1.0, accumulation_steps=4),
     "resnet-300": replace(_RESNET, steps=300, batch_size=64, accumulation_steps=4),
+    "lora-120-constant": replace(_LORA, steps=120, batch_size=32, lr=5e-4, schedule=lambda _: 1.0),
+    # These have little data. Alone, their last epoch is their best, but a few more would overfit.
+    "minilm-3-epochs": replace(_MINILM, steps=120, batch_size=32, lr=4e-4, epochs=3),
+    "noisy-3-epochs": TrainingJob(_noisy, steps=300, batch_size=8, lr=6e-4, epochs=3),
+    "noisy-1-epoch": TrainingJob(_noisy, steps=200, batch_size=8, lr=3e-3),
+}
+JOBS |= {
+    f"{name}-no-accumulation": replace(job, accumulation_steps=1)
+    for name, job in JOBS.items()
+    if job.accumulation_steps > 1
 }

@@ -69,14 +69,14 @@ class Result(NamedTuple):
 def train(job: TrainingJob, trial: Trial, text: Path | None = None) -> Result:
     """Run one trial. Raises SettingError if the job's data is unavailable."""
     torch.manual_seed(trial.seed)
-    problem = job.problem(job.steps * job.batch_size, text)
+    problem = job.problem(job.steps * job.batch_size // job.epochs, text)
     initial_loss = held_out_loss(problem) if trial.method == "alone" else None
     problem.model.train()
     if trial.method == "alone":
         _train_alone(job, problem)
         return Result(held_out_loss(problem), job.steps, 1.0, initial_loss)
     sessions = _train_together(job, problem, trial)
-    rows = max(session.tokens for session in sessions) / len(problem.train[0])
+    rows = max(session.tokens for session in sessions) / (job.steps * job.batch_size)
     return Result(held_out_loss(problem), max(session.local_steps for session in sessions), round(rows, 3))
 
 
@@ -105,7 +105,8 @@ def train_step(problem: Problem, optimizer: torch.optim.Optimizer, rows: list[in
 
 def _train_alone(job: TrainingJob, problem: Problem) -> None:
     optimizer = optimizer_for(job, problem.model)
-    for step, rows in enumerate(BatchSampler(RandomSampler(problem.train[0]), job.batch_size, drop_last=False)):
+    batches = BatchSampler(RandomSampler(problem.train[0]), job.batch_size, drop_last=False)
+    for step, rows in enumerate(rows for _ in range(job.epochs) for rows in batches):
         train_step(problem, optimizer, rows, job.rate(step / job.steps))
 
 
@@ -136,7 +137,12 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> list[Se
     rounds = Rounds(settings, [fragment.parameters for fragment in plan.fragments], TERM)
     network = VirtualNetwork(config, rounds, FragmentStore(initial, TERM), NetworkPath())
     length = script_length(
-        None, 1, job.steps, shared_data=True, dataset_size=len(dataset), accumulation_steps=job.accumulation_steps
+        None,
+        job.epochs,
+        job.steps // job.epochs,
+        shared_data=True,
+        dataset_size=len(dataset),
+        accumulation_steps=job.accumulation_steps,
     )
     learners = []
     for number in range(trial.learners):

@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
-from ...common.epochs import FEW_CYCLES, FEW_STEPS, MOST_STEPS
+from ...common.epochs import FEW_CYCLES
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed
 from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Who
 from ...common.run.metrics import FORGOTTEN, LearnerMetrics, LoggedValue, RunMetrics, Status
@@ -344,8 +344,7 @@ def _short_job(rounds: Rounds) -> dict[str, str]:
     steps = [row.local_steps or 0 for row in learner_rows(rounds) if row.tokens_merged and row.name != FORGOTTEN]
     if rounds.shared is None or len(steps) < 2:
         return {}
-    keeps_most_steps = rounds.shared.job.accumulation_steps > 1 and max(steps) >= MOST_STEPS * rounds.shared.job.steps
-    if min(rounds.settings.steps, max(steps)) <= FEW_STEPS and not keeps_most_steps:
+    if rounds.shared.job.are_too_few(max(steps)):
         cause = f"each learner took at most {max(steps)} steps"
     elif _cycle(rounds) < FEW_CYCLES:
         cause = f"the learners merged their work fewer than {FEW_CYCLES} times"

@@ -139,7 +139,7 @@ def main() -> None:
     parser.add_argument("--job", choices=JOBS, default="gpt")
     parser.add_argument("--data", type=Path, help="text for the GPT jobs")
     parser.add_argument("--seed", type=int, default=2)
-    parser.add_argument("--compensation", default="batch")
+    parser.add_argument("--compensation", default="auto")
     parser.add_argument("--mbit", type=float, default=0, help="rate of each direction of the link; 0 = loopback")
     parser.add_argument("--rtt-ms", type=float, default=0)
     given = parser.parse_args()
