@@ -84,12 +84,14 @@ class SharedEpochs:
     Attributes:
         passes: Passes over the data by all learners, including steps on rows that were not assigned.
         refills: Increases when a learner gets more rows, which must be announced at once.
-        steps_per_second: Global steps per second, at the learners' current speeds.
+        fraction_per_second: The part of the job that the learners complete in a second, at their current speeds.
     """
 
     def __init__(self, job: Job, initial_learners: int, compensation: Compensation, *, site: str) -> None:
         self.job, self._initial_learners = job, initial_learners
-        self.passes, self.refills, self.steps_per_second = 0.0, 0, 0.0
+        self.passes = 0.0
+        self.refills = 0
+        self.fraction_per_second = 0.0
         self._compensation, self._site = compensation, site
         self._done, self._remaining, self._end = 0, job.total, job.total
         """Counted in rows over all epochs: those trained on, those still to train on, and the end of the plan."""
@@ -191,12 +193,6 @@ class SharedEpochs:
         return 1 / min(self._initial_learners, self.job.accumulation_steps)
 
     @property
-    def _global_batch(self) -> float:
-        """By how many rows the job advances in one global step."""
-        divisor = self.job.step_divisor(self._initial_learners)
-        return divisor * self.job.total / self.job.steps / self.job.epoch_factor(divisor, self._compensation)
-
-    @property
     def _progress(self) -> int:
         """The job's progress in rows, out of `job.total`. With extra passes over the data, each row counts for less."""
         return max(0, self.job.total - round_up(self._remaining / self._epoch_factor))
@@ -243,7 +239,7 @@ class SharedEpochs:
         weights = [speeds[member.name] / total for member in timed]
         batch_share = math.fsum(speeds[member.name] * self._batch_share(member) for member in timed) / total
         self._learners = max(1.0, batch_share / math.fsum(weight**2 for weight in weights))
-        self.steps_per_second = total / self._epoch_factor / self._global_batch
+        self.fraction_per_second = total / self._epoch_factor / self.job.total
 
     # --- extra passes ------------------------------------------------------------------------------------------------
     def _update_epoch_factor(self, active: list[Member], speeds: Mapping[str, float]) -> None:

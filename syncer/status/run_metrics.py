@@ -178,7 +178,9 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
         steps_total=settings.steps,
         passes=None if rounds.shared is None else round(rounds.shared.passes, 4),
         lr_scaled=None if rounds.shared is None else len(everyone) > 1 and any(m.scales_lr for m in everyone),
-        steps_per_second=None if rounds.shared is None else round(rounds.shared.steps_per_second, 6),
+        steps_per_second=None
+        if rounds.shared is None
+        else round(rounds.shared.fraction_per_second * settings.steps, 6),
         passes_total=round(
             rounds.shared.planned_passes if rounds.shared else settings.steps * rounds.clock.pacing.passes_per_step, 4
         )

@@ -351,8 +351,8 @@ def _short_job(rounds: Rounds) -> dict[str, str]:
     else:
         return {}
     message = (
-        f"{cause}, and a job this short can end with a higher loss than on one machine; compare the two, or train "
-        "more epochs"
+        f"{cause}, and a job this short can end with a higher loss than on one machine; compare the two, or use "
+        "gradient accumulation or fewer learners"
     )
     return {"short_job": message}
 

@@ -31,7 +31,7 @@ def test_the_defaults_close_most_of_the_gap_to_one_machine(tmp_path: Path, monke
         )
     assert (tmp_path / "same-job.jsonl").read_text().count("\n") == 3, "the second command trains nothing"
     alone, default, unscaled = read_results(tmp_path / "same-job.jsonl").values()
-    assert default.steps == pytest.approx(100, abs=2)
+    assert default.steps == pytest.approx(134, abs=2)
     assert abs(default.loss - alone.loss) < (unscaled.loss - alone.loss) / 2
 
 

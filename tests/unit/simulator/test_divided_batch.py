@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import preset
+from decoupled_diloco.common.epochs import Job
 from decoupled_diloco.common.net.messages import Message
 from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.learner.length import script_length
@@ -112,9 +113,9 @@ def test_more_learners_than_micro_batches_compensate_for_the_rest() -> None:
     script = Script(8)
     for name in "abcdefgh":
         script.add(name, 2)
-    script.finish(passes=1.56)
+    script.finish(passes=2.0)
     assert {size for sizes in script.sizes.values() for size in sizes} == {1}
-    assert script.run.rounds.settings.steps == 191
+    assert script.run.rounds.settings.steps == 250
     assert script.rate_excess > 0.5
 
 
@@ -135,13 +136,50 @@ def test_a_loop_that_resumes_between_multiples_takes_whole_steps() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rows", "options"), [(1002, {}), (400, {"compensation": "passes"}), (400, {"compensation": "off"})]
+    ("rows", "compensation", "passes", "size"),
+    [(1002, "auto", 1, 2), (1002, "batch", 1, 1), (400, "passes", 4 / 3, 2), (400, "off", 1, 2)],
 )
-def test_a_long_job_or_an_option_keeps_the_whole_batch(rows: int, options: dict[str, Any]) -> None:
-    script = Script(2, rows, **options)
+def test_the_job_s_length_or_an_option_decides_whether_the_batch_is_divided(
+    rows: int, compensation: str, passes: float, size: int
+) -> None:
+    script = Script(2, rows, compensation=compensation)
     script.add("a", 2), script.add("b", 2)
-    script.finish()
-    assert set(script.sizes["a"]) == {2}
+    script.finish(passes)
+    assert set(script.sizes["a"]) == {size}
+
+
+@pytest.mark.parametrize(("learners", "steps", "passes"), [(1, 120, 1), (2, 80, 4 / 3), (4, 72, 2.4)])
+def test_a_short_job_without_accumulation_keeps_most_of_its_steps(learners: int, steps: int, passes: float) -> None:
+    script = Script(learners, rows=120)
+    for name in "abcd"[:learners]:
+        script.add(name, 1)
+    script.finish(passes)
+    assert [len(sizes) for sizes in script.sizes.values()] == pytest.approx([steps] * learners, abs=4)
+
+
+@pytest.mark.parametrize(
+    ("epochs", "script_steps", "learners", "steps", "warns"),
+    [
+        (1, 120, 2, 80, False),
+        (1, 120, 8, 38, True),
+        (1, 400, 2, 250, False),
+        (3, 120, 2, 80, False),
+        (3, 120, 4, 48, True),
+        (4, 120, 2, 60, True),
+        (1, 1001, 8, 316, False),
+        (1, 1001, 16, 158, False),
+    ],
+)
+def test_the_floor_on_steps_has_limits_on_passes_and_the_plan_says_so(
+    *, epochs: int, script_steps: int, learners: int, steps: int, warns: bool
+) -> None:
+    job = Job(script_steps // epochs, epochs, script_steps, script_steps)
+    plan = job.describe(learners, "auto")
+    assert job.global_steps(learners, "auto") == steps
+    assert job.global_steps(learners, "off") == math.ceil(script_steps / learners)
+    assert f"global_step ends near {steps}" in plan
+    assert ("passes over the data" in plan) == (steps * learners > script_steps)
+    assert ("can end worse" in plan) == warns
 
 
 @pytest.mark.parametrize(

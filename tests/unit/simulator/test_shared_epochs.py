@@ -345,7 +345,7 @@ def test_the_rate_recovers_after_a_learner_has_been_away() -> None:
     assert next(rate for fraction, rate in script.rates["a"] if fraction > 0.5) == pytest.approx(1, abs=0.02)
 
 
-@pytest.mark.parametrize(("learners", "steps"), [(2, 300), (4, 239)])
+@pytest.mark.parametrize(("learners", "steps"), [(2, 300), (3, 263), (4, 250)])
 def test_more_than_two_learners_make_extra_passes(learners: int, steps: int) -> None:
     script = Script(scripted_run.Run(learners))
     team = [script.add(name) for name in "abcd"[:learners]]

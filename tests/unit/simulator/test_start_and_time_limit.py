@@ -53,7 +53,7 @@ def test_a_run_waits_for_enough_live_learners_and_plans_its_epochs_for_them() ->
     run.network.at(99, check_waiting)
     finish(run)
     assert 100 < min(home) == min(cloud) < 102
-    assert (run.rounds.settings.steps, run.rounds.settings.quorum) == (20, 1)
+    assert (run.rounds.settings.steps, run.rounds.settings.quorum) == (27, 1)
 
 
 def test_a_run_that_has_begun_does_not_wait_again() -> None:
