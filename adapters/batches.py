@@ -64,10 +64,12 @@ def plain_batch_sampler(loader: Any, world_size: int) -> BatchSampler | None:
     (batches,) = candidates
     sampler: Any = batches.sampler
     if type(sampler) is DistributedSampler:
-        shuffles, rows = sampler.shuffle and not sampler.drop_last, len(sampler.dataset)  # type: ignore[arg-type]
+        shuffles = sampler.shuffle and not sampler.drop_last
+        rows = len(sampler.dataset)  # type: ignore[arg-type]
         is_split = sampler.num_replicas == world_size
     elif type(sampler) is RandomSampler or type(sampler).__name__ == "SeedableRandomSampler":
-        shuffles, rows = not sampler.replacement, len(sampler)
+        shuffles = not sampler.replacement
+        rows = len(sampler)
         is_split = world_size == 1 or type(loader).__module__.startswith("accelerate.")
     else:
         return None

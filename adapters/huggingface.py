@@ -114,7 +114,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             # Never undone, because scripts push their model after train() has returned.
             trainer.push_to_hub = partial(self._push_model, trainer.push_to_hub)
             trainer._push_from_checkpoint = partial(self._push_checkpoint, trainer._push_from_checkpoint)  # noqa: SLF001
-        self._trainer, self.is_training = trainer, True
+        self._trainer = trainer
+        self.is_training = True
         wanted = args[0] if args else kwargs.get("resume_from_checkpoint")
         checkpoint = self._own_checkpoint(wanted)
         self._has_side_checkpoint = checkpoint != wanted
@@ -157,7 +158,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
                 "DilocoCallback cannot see its Trainer; remove the callback, and call decoupled_diloco.attach(trainer) "
                 "with the same arguments before trainer.train()"
             )
-        trainer, handler = self._trainer, self._trainer.callback_handler
+        trainer = self._trainer
+        handler = self._trainer.callback_handler
         if sum(isinstance(each, DilocoCallback) for each in handler.callbacks) > 1:
             raise SettingError("this Trainer has two DilocoCallbacks; remove one of them")
         if state.max_steps <= 0:
@@ -200,8 +202,10 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._continue_numbering(state)
         self._record_progress(state)
         self._resumed_step = state.global_step
-        self._loss_sum, self._loss_steps = None, 0
-        self._batch_index, self._script_accumulation = None, args.gradient_accumulation_steps
+        self._loss_sum = None
+        self._loss_steps = 0
+        self._batch_index = None
+        self._script_accumulation = args.gradient_accumulation_steps
         training.cleanup.callback(setattr, args, "gradient_accumulation_steps", self._script_accumulation)
         training.follow(trainer.lr_scheduler)
         training.report_copies(handler.callbacks)
@@ -255,7 +259,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._loss_steps += 1
         if self._loss_steps >= min(state.logging_steps or LOSS_STEPS, LOSS_STEPS):
             loss = None if self._loss_sum is None else self._loss_sum / self._loss_steps
-            self._loss_sum, self._loss_steps = None, 0
+            self._loss_sum = None
+            self._loss_steps = 0
         self._training.count_batches(len(self._batches))
         self._training.step(sum(map(count_tokens, self._batches)), loss, self._batches)
         self._record_progress(state)
@@ -450,7 +455,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     def _run_epochs(self, run_epoch: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
         """Run epochs until the run ends; a fast learner needs more than the Trainer has planned."""
         trainer = self._trainer
-        divides_batch, self._epoch_batches = self._training.divides_batch, arguments["steps_in_epoch"]
+        divides_batch = self._training.divides_batch
+        self._epoch_batches = arguments["steps_in_epoch"]
         # Otherwise, the loader would start over after the planned steps, although it has batches left.
         if divides_batch or not has_length(arguments["train_dataloader"]):
             arguments["num_update_steps_per_epoch"] = sys.maxsize
@@ -512,7 +518,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             has_run_out = getattr(self._trainer.callback_handler.train_dataloader, "_stop_iteration", False)
             if not (has_run_out and self.session.local_steps):
                 raise
-            self._batches, items = [], None
+            self._batches = []
+            items = None
         self._trainer.control.should_epoch_stop |= not self._batches
         return self._batches, items
 

@@ -47,10 +47,12 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
         The function that sets the rate. Call it after each step of the scheduler. With `advance=False`, it restores the
         rate that it set last. None if the schedule is left as it is.
     """
-    options_after, preview = _options(scheduler), _options(scheduler)
+    options_after = _options(scheduler)
+    preview = _options(scheduler)
     if options_after is None or preview is None or math.isinf(period):
         return None
-    step, factor = 0, 1.0
+    step = 0
+    factor = 1.0
     scheduled: Sequence[dict[str, Any]] = ()
 
     def scheduler_step(fraction: float) -> int:

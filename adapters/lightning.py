@@ -106,7 +106,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         """Keeps other learners from preparing their data until this one has loaded its own."""
         self._is_scheduling = False
         self._is_validating = self._epoch_is_empty = False
-        self._pending, self._steps = PendingTokens([]), 0
+        self._pending = PendingTokens([])
+        self._steps = 0
         self._script_accumulation = 1
         self._step_offset = 0
         self._epoch_steps = 0
@@ -135,7 +136,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.ckpt_path is not None:
-            limits, connector = _Limits(trainer), trainer._checkpoint_connector  # noqa: SLF001
+            limits = _Limits(trainer)
+            connector = trainer._checkpoint_connector  # noqa: SLF001
             connector.restore_loops = partial(limits.resume, connector.restore_loops)
             self._resuming.callback(delattr, connector, "restore_loops")
             self._resuming.callback(limits.restore)
@@ -186,8 +188,10 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             )
         self._training = training
         self._run = training.session.run
-        self.session, self._limits = training.session, _Limits(trainer)
-        self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
+        self.session = training.session
+        self._limits = _Limits(trainer)
+        self._pending = PendingTokens(list(pl_module.parameters()))
+        self._steps = trainer.global_step
         self._epoch_is_empty = False
         training.cleanup.callback(self._limits.restore)
         self._script_accumulation = trainer.accumulate_grad_batches
@@ -418,7 +422,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         seed = self._training.session.data_seed
         if known is self._loaders:
             return False
-        loaders, training = self._loaders.flattened, self._training
+        loaders = self._loaders.flattened
+        training = self._training
         for loader in loaders:
             reseed_workers(loader, seed)
         if _reads_one_loader(trainer) and training.share_rows(loaders[0]):
@@ -431,7 +436,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def _should_validate(self, trainer: Trainer, should_validate: Callable[..., bool], *args: Any) -> bool:
         """Apply `val_check_interval` to the run's batches instead of this learner's, and Lightning's other rules."""
-        epochs, interval, epoch_batches = self._epochs, trainer.val_check_batch, trainer.num_training_batches
+        epochs = self._epochs
+        interval = trainer.val_check_batch
+        epoch_batches = trainer.num_training_batches
         if epochs is not None and self._training.session.finished:
             return bool(trainer.enable_validation)  # check_val_every_n_epoch must not skip the final model
         if epochs is None or not interval or not self._training.active:
@@ -482,7 +489,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def _show_run_progress(self, draw: Callable[..., None], trainer: Trainer, *args: Any) -> None:
         """Make the progress bar count global steps instead of the batches of an epoch."""
         *others, batch_idx = args
-        bar, progress = trainer.progress_bar_callback, self._training.session.progress
+        bar = trainer.progress_bar_callback
+        progress = self._training.session.progress
         step, steps = progress.step, progress.steps
         if _callbacks(trainer, "TQDMProgressBar"):
             bar.train_progress_bar.total = steps
@@ -562,7 +570,8 @@ class _Limits:
     """
 
     def __init__(self, trainer: Trainer) -> None:
-        self._trainer, self._loop = trainer, trainer.fit_loop
+        self._trainer = trainer
+        self._loop = trainer.fit_loop
         self._max_steps, self._max_epochs = trainer.max_steps, trainer.max_epochs
         self._min_steps, self._min_epochs = trainer.min_steps, trainer.min_epochs
 

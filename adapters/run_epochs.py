@@ -17,8 +17,11 @@ class RunEpochs:
     """
 
     def __init__(self, session: Session, steps: int, steps_per_epoch: int) -> None:
-        self._session, self.steps, self.steps_per_epoch = session, steps, steps_per_epoch
-        self._ended, self._versions = self.step // steps_per_epoch, session.versions
+        self._session = session
+        self.steps = steps
+        self.steps_per_epoch = steps_per_epoch
+        self._ended = self.step // steps_per_epoch
+        self._versions = session.versions
         self._passed = self.step
         self._logging_step = self.step
         self._passed_at = session.local_steps, session.versions
@@ -43,7 +46,8 @@ class RunEpochs:
 
     def end_epoch(self) -> None:
         """Record that the trainer has ended an epoch, on request or at the end of its loader."""
-        self._ended, self._versions = round(self.step / self.steps_per_epoch), self._session.versions
+        self._ended = round(self.step / self.steps_per_epoch)
+        self._versions = self._session.versions
 
     def pass_logging_steps(self) -> range:
         """Return the script's steps that this learner's current step stands for. Call it before the session counts it.
@@ -60,7 +64,8 @@ class RunEpochs:
         `ahead` is the number of this learner's steps that the session has not counted yet. The last step is never
         returned, because only the final model completes it.
         """
-        local_steps, versions = self._session.local_steps + ahead, self._session.versions
+        local_steps = self._session.local_steps + ahead
+        versions = self._session.versions
         (steps_before, versions_before), self._passed_at = self._passed_at, (local_steps, versions)
         # Between merges, the global weights do not change, so evaluations wait for the next one. Otherwise, equal
         # losses would trigger early stopping. A lone learner keeps the exact steps of its script.

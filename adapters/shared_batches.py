@@ -48,7 +48,10 @@ class SharedBatches:
     """
 
     def __init__(self, original: Any, queue: RowQueue, positions: int, run_seed: int) -> None:
-        self._original, self._queue, self._positions, self._run_seed = original, queue, positions, run_seed
+        self._original = original
+        self._queue = queue
+        self._positions = positions
+        self._run_seed = run_seed
         self.rotates_epochs = False
         self._length = len(original)
         self._chain = [original, *samplers_of(original)]
@@ -92,7 +95,8 @@ class SharedBatches:
         return self._trained_batches % self._block == 0
 
     def _assigned_batches(self) -> Iterator[Any]:
-        drawn, pending = self._queue.new_iteration(follows_epoch=False), deque[int]()
+        drawn = self._queue.new_iteration(follows_epoch=False)
+        pending = deque[int]()
         while True:
             batches, positions = self._draw(drawn)
             for index, batch in enumerate(batches):
@@ -109,7 +113,8 @@ class SharedBatches:
             if batches and starting:
                 break
             self._queue.draw(drawn)
-            batches, count = batches or starting, count + 1
+            batches = batches or starting
+            count = count + 1
         return batches or self._spare_block(), count
 
     def _starting_at(self, position: int) -> list[Any]:
@@ -124,7 +129,8 @@ class SharedBatches:
     def _spare_block(self) -> list[Any]:
         """Return a random block for a learner without positions, so that it never waits. Its ranks pick the same."""
         self._spare_blocks += 1
-        batches, generator = self._batches(self._epoch), random.Random(f"{self._queue.trained} {self._spare_blocks}")
+        batches = self._batches(self._epoch)
+        generator = random.Random(f"{self._queue.trained} {self._spare_blocks}")
         start = generator.randrange(len(batches) // self._block) * self._block
         return batches[start : start + self._block]
 

@@ -86,7 +86,8 @@ class Training:
         can_share: bool,
         trained_later: Collection[Tensor] = (),
     ) -> None:
-        self._model, options = model, options | launcher_options()
+        self._model = model
+        options = options | launcher_options()
         self._stops_run: bool = options.pop("stop_run")
         self._has_shared_data: bool = options.get("shared_data", True)
         self._may_share_rows: bool = options.pop("share_rows") and self._has_shared_data
@@ -248,7 +249,8 @@ class Training:
         is_read_by_one_rank = type(loader).__name__ == "DataLoaderDispatcher"
         if queue.assignment is None or is_read_by_one_rank or not _can_list(base):
             return False
-        job, name = queue.assignment.job, "sampler" if base.batch_sampler is None else "batch_sampler"
+        job = queue.assignment.job
+        name = "sampler" if base.batch_sampler is None else "batch_sampler"
         if job.rows not in (0, self._dataset_size):
             return False
         original = getattr(base, name)

@@ -49,7 +49,8 @@ def _forward(broker: Broker, stop: Waker) -> int:
     log.info(
         "broker_ready", host=config.host, port=config.port, queue_mib=config.queue_mib, keyed=config.keys is not None
     )
-    idle, stats_at = IdleTimeout(config.exit_when_idle_seconds), time.monotonic() + STATS_SECONDS
+    idle = IdleTimeout(config.exit_when_idle_seconds)
+    stats_at = time.monotonic() + STATS_SECONDS
     while not select.select([stop], [], [], POLL_SECONDS)[0]:
         now = time.monotonic()
         if now >= stats_at:

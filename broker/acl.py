@@ -41,7 +41,8 @@ PREFIX_BYTES = 128
 """Maximum length of a subscription prefix. A key that exceeds it is banned; valid prefixes have at most 91 bytes."""
 HELLO_HEADER_BYTES = 8192
 """Maximum header size of an observer's join request (Hello). A larger one is dropped without being parsed."""
-CONTROL_PER_SECOND, CONTROL_BURST = 500, 2000
+CONTROL_PER_SECOND = 500
+CONTROL_BURST = 2000
 """Each key except the syncer's may send CONTROL_PER_SECOND control messages per second, in bursts of up to
 CONTROL_BURST. The excess is dropped, so that one key cannot fill the syncer's queue. A learner sends one per second, or
 a few dozen while it fetches. Hellos have a budget of their own."""
@@ -112,7 +113,8 @@ class Rule:
     @classmethod
     @lru_cache(maxsize=10_000)
     def of(cls, grant: Grant, plane: Plane) -> Rule:
-        run, name = grant.run, grant.name
+        run = grant.run
+        name = grant.name
         own = f"{name}(?:-[a-z0-9-]{{0,{39 - len(name)}}})?" if len(name) < 40 else name
         kinds = {
             kind: ANY_NAME[kind] if kind in ADDRESSED_KINDS else own
@@ -132,7 +134,8 @@ class AccessControl:
     """Decides which messages each client's key may publish on one plane. `grant_of` looks up a key's run and role."""
 
     def __init__(self, plane: Plane, grant_of: Callable[[str], Grant | None]) -> None:
-        self._plane, self._grant_of = plane, grant_of
+        self._plane = plane
+        self._grant_of = grant_of
         self._is_topic = topic_pattern(plane).fullmatch
 
     def rule(self, user: str | None) -> Rule | None:
@@ -167,7 +170,8 @@ class RateLimit:
     """A token bucket per key, which holds up to `burst` tokens and gains `per_second` each second."""
 
     def __init__(self, per_second: float = CONTROL_PER_SECOND, burst: float = CONTROL_BURST) -> None:
-        self._per_second, self._burst = per_second, burst
+        self._per_second = per_second
+        self._burst = burst
         self._left: dict[str, tuple[float, float]] = {}
         """For each key: tokens left, and the time of that count."""
 

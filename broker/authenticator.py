@@ -31,7 +31,9 @@ class Authenticator(threading.Thread):
     ) -> None:
         super().__init__(name="broker-authenticator", daemon=True)
         self.failure: BaseException | None = None
-        self._ring, self._on_failure, self._reconnect = ring, on_failure, reconnect
+        self._ring = ring
+        self._on_failure = on_failure
+        self._reconnect = reconnect
         self._barred: set[str] = set()
         self._is_readable = True
         self._reloaded_at = 0.0
@@ -82,7 +84,8 @@ class Authenticator(threading.Thread):
 
     def _end_authenticator(self) -> None:
         """Stop pyzmq's authentication thread. Calling only its `stop` would block forever if the thread has died."""
-        pipe, thread = self._authenticator.pipe, self._authenticator.thread
+        pipe = self._authenticator.pipe
+        thread = self._authenticator.thread
         if pipe is not None:
             with suppress(zmq.Again):  # the thread has died
                 pipe.send(b"TERMINATE", zmq.NOBLOCK)

@@ -26,14 +26,16 @@ class AuthorizedForwarder(Forwarder):
         self, plane: Plane, open_pair: OpenPair, on_failure: Callable[[], object], authenticator: Authenticator
     ) -> None:
         super().__init__(plane, open_pair, on_failure)
-        self._access, self._bar = AccessControl(plane, authenticator.grant_of), authenticator.bar
+        self._access = AccessControl(plane, authenticator.grant_of)
+        self._bar = authenticator.bar
         self._rate_limit = RateLimit() if plane is Plane.CONTROL else None
 
     def _take_subscriptions(self) -> None:
         with contextlib.suppress(zmq.Again):  # no more are waiting
             for _ in range(BATCH):
                 frame = self._sink.recv(zmq.NOBLOCK, copy=False)
-                octets, user = frame.bytes, _user_of(frame)
+                octets = frame.bytes
+                user = _user_of(frame)
                 if len(octets) > 1 + PREFIX_BYTES:
                     self._reject_key(user, "sent a subscription longer than any topic")
                 elif octets[:1] == SUBSCRIBE:

@@ -38,9 +38,11 @@ BULK_IO_THREADS = min(8, usable_cores())
 """libzmq I/O threads that copy and encrypt bulk messages, once per subscriber. New connections go to the least loaded
 thread. The control plane has its own thread.
 """
-CONTROL_AFFINITY, BULK_AFFINITY = 1, (2**BULK_IO_THREADS - 1) << 1
+CONTROL_AFFINITY = 1
+BULK_AFFINITY = (2**BULK_IO_THREADS - 1) << 1
 """Bit masks of I/O threads: thread 0 serves the control plane, and all others the bulk plane."""
-RESERVED_FILES, FILES_PER_CONNECTION = 64, 4
+RESERVED_FILES = 64
+FILES_PER_CONNECTION = 4
 """The limit on connections is at most (open-file limit - RESERVED_FILES) / FILES_PER_CONNECTION. A connection uses
 three file descriptors; the fourth covers closed connections that libzmq has not released yet."""
 

@@ -56,7 +56,9 @@ class NewestHeartbeats:
         """Return the (topic, header) pairs to replay now. Overdue heartbeats are skipped: their syncer may be dead."""
         if not self.wanted or now - self._repeated_at < REPEAT_SECONDS:
             return []
-        prefixes, self.wanted, self._repeated_at = tuple(self.wanted), set(), now
+        prefixes = tuple(self.wanted)
+        self.wanted = set()
+        self._repeated_at = now
         return [
             (topic, header)
             for topic, (at, header) in self._heartbeats.items()
@@ -82,14 +84,16 @@ class Forwarder(threading.Thread):
         self.has_served = False
         """Whether any message other than a ping has ever been forwarded."""
         self.failure: BaseException | None = None
-        self._open_pair, self._on_failure = open_pair, on_failure
+        self._open_pair = open_pair
+        self._on_failure = on_failure
         self._source, self._sink = open_pair()
         self._topic = topic_pattern(plane)
         self._waker = Waker()
         self._heartbeats = NewestHeartbeats()
         self._probes = ProbeResponder()
         self._stopping = self._reopening = False
-        self._logged_at, self._logged = 0.0, 0
+        self._logged_at = 0.0
+        self._logged = 0
 
     def stop(self) -> None:
         self._stopping = True
@@ -181,7 +185,8 @@ class Forwarder(threading.Thread):
                 if second is None or (payload is not None and payload.more):
                     self._drop("frames", first)
                     continue
-                topic, header = first.bytes, second.bytes
+                topic = first.bytes
+                header = second.bytes
                 size = len(topic) + len(header) + (0 if payload is None else len(payload))
                 reason = "size" if size > MESSAGE_BYTES else self._refusal(first, topic, header)
                 if reason:
@@ -225,8 +230,10 @@ class Forwarder(threading.Thread):
         self.dropped[reason] += 1
 
     def _log_drops(self) -> None:
-        total, now = self.dropped.total(), time.monotonic()
+        total = self.dropped.total()
+        now = time.monotonic()
         if total > self._logged and now - self._logged_at >= DROPS_LOGGED_SECONDS:
-            self._logged_at, self._logged = now, total
+            self._logged_at = now
+            self._logged = total
             keys = {"keys": dict(self.offenders)} if self.offenders else {}
             log.warning("messages_dropped", plane=self.plane.name.lower(), **self.dropped, **keys)

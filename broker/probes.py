@@ -16,7 +16,8 @@ from .acl import RateLimit
 
 HEADER_BYTES = 1024
 """Maximum size of a probe's header. A larger one is rejected without being parsed."""
-BURST_BYTES, BYTES_PER_SECOND = 512 * 2**20, 2 * 2**20
+BURST_BYTES = 512 * 2**20
+BYTES_PER_SECOND = 2 * 2**20
 """Replies to bandwidth probes may carry BYTES_PER_SECOND of padding, in bursts of up to BURST_BYTES; beyond that, they
 carry none. All clients share this limit, so more connections do not raise it."""
 

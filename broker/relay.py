@@ -31,7 +31,8 @@ HANDSHAKE_BYTES = 4096
 SLICE_BYTES = 2**18
 """Bytes moved for one connection before the others have their turn, so that bulk traffic cannot starve control."""
 ACCEPTS_PER_TURN = 16
-YOUNG_SECONDS, PAUSE_SECONDS = 2.0, 0.004
+YOUNG_SECONDS = 2.0
+PAUSE_SECONDS = 0.004
 """After evicting a connection younger than YOUNG_SECONDS, the relay accepts no new ones for PAUSE_SECONDS. A flood then
 waits in the backlog, and a distant client behind the same proxy has time for its handshake."""
 SWEEP_SECONDS = 0.25
@@ -45,7 +46,8 @@ class _Side:
 
     def __init__(self, sock: socket.socket, connection: _Connection) -> None:
         sock.setblocking(False)
-        self.socket, self.connection = sock, connection
+        self.socket = sock
+        self.connection = connection
         self.unsent = memoryview(b"")
         """Bytes that this socket has not accepted yet. The other side is not read meanwhile."""
         self.at_eof = False
@@ -99,7 +101,9 @@ class Relay(threading.Thread):
         self.dropped: Counter[str] = Counter()
         """Connections that the relay or the authenticator has closed, by reason."""
         self._listener = _listen(host, port)
-        self._backends, self._max_connections, self._on_failure = backends, max_connections, on_failure
+        self._backends = backends
+        self._max_connections = max_connections
+        self._on_failure = on_failure
         self._unauthenticated = EvictionQueue[_Connection]()
         self._closing: set[_Side] = set()
         """Backend sockets that libzmq has yet to close. They are counted, since it aborts if it runs out of files."""
@@ -110,7 +114,8 @@ class Relay(threading.Thread):
         self._selector = selectors.DefaultSelector()
         self._stopping = False
         self._known_hosts: set[str] = set()
-        self._unlogged_reasons, self._unlogged_hosts = Counter[str](), Counter[str]()
+        self._unlogged_reasons = Counter[str]()
+        self._unlogged_hosts = Counter[str]()
         self._logged_at = self._swept_at = -math.inf
 
     def stop(self) -> None:
@@ -217,7 +222,8 @@ class Relay(threading.Thread):
         except BlockingIOError:
             sent = 0
         except OSError:  # the peer has closed, but what it sent before that must still be read
-            sent, side.is_reset = len(data), True
+            sent = len(data)
+            side.is_reset = True
         side.unsent = data[sent:] if data is side.unsent else memoryview(bytes(data[sent:]))
         if side.connection.authenticated and not side.is_reset:  # a revoked client must not stay by sending
             # libzmq closes silent connections, but the relay cannot see that while it waits for the client.
@@ -250,7 +256,9 @@ class Relay(threading.Thread):
         else:
             connection.sent += data
         if handshake_result(connection.sent) == "accepted":
-            connection.authenticated, connection.received, connection.sent = True, b"", b""
+            connection.authenticated = True
+            connection.received = b""
+            connection.sent = b""
             self._unauthenticated.discard(connection.host, connection)
             if connection.host not in self._known_hosts and len(self._known_hosts) < HOSTS_REMEMBERED:
                 self._known_hosts.add(connection.host)  # health checks reconnect every few seconds

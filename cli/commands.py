@@ -281,7 +281,8 @@ def _run_learner(context: click.Context, command: tuple[str, ...], options: dict
         from ..recipes.terminal import show_sentences
 
     work = {name: options[name] for name in ("data", "device", "save_state", "save_model")}
-    work["threads"], local = options["threads"] or usable_cores(), LocalOptions.of(options)
+    work["threads"] = options["threads"] or usable_cores()
+    local = LocalOptions.of(options)
     show_sentences()
     _open_log(context, config.name, config, **work, model=local.model)
     return run_learner(config, **work, local=local, is_named=bool(options["name"]))
@@ -469,7 +470,8 @@ def status(run: str, redis: str | None, storage: str, *, watch: bool, as_json: b
         follow(run, redis)
         return
     view = RunView(find_source(run, redis))
-    now, models = view.source.read(), []
+    now = view.source.read()
+    models = []
     try:
         models = checkpoints.read_checkpoints(view.source.folder, storage)
     except DilocoError as error:
@@ -688,18 +690,22 @@ def run_command(arguments: list[str] | None = None, program: click.Group = group
     try:
         return int(program.main(arguments, prog_name=program.name, standalone_mode=False, obj=logging) or 0)
     except click.ClickException as error:
-        message, code = redact(error.format_message()), 2
+        message = redact(error.format_message())
+        code = 2
     except DilocoError as error:
-        message, code = str(error), error.exit_code
+        message = str(error)
+        code = error.exit_code
     except (KeyboardInterrupt, click.Abort):
         return stop_exit_code()
     except ModuleNotFoundError as error:  # a broker's installation has only some of the dependencies
-        message, code = f"this command needs a library that is not installed ({error}); see docs/train/first-run.md", 2
+        message = f"this command needs a library that is not installed ({error}); see docs/train/first-run.md"
+        code = 2
     except Exception as error:
         reason = limit_of(error)
         if not reason:
             raise
-        message, code = f"{type(error).__name__}: {error}: {reason}", 1
+        message = f"{type(error).__name__}: {error}: {reason}"
+        code = 1
     if file := logging.get("error_file"):
         try:
             # write in place: Kubernetes bind-mounts this file

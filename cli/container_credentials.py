@@ -126,7 +126,8 @@ def _valid(load: Callable[[Path], Loaded], path: Path) -> Loaded | None:
 
 def _ensure_client_key(directory: Path, role: Role, run: str) -> bool:
     """Create the key for `role` if it is missing, incomplete or for a different run. Returns True if created."""
-    ring, path = directory / "broker", directory / role / "key"
+    ring = directory / "broker"
+    path = directory / role / "key"
     may_stop = role == "learner"  # only the project's own learners have this key
     if (ring / "broker.key").exists():
         known = KeyRing(ring)

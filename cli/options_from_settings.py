@@ -65,7 +65,8 @@ def reject_options(names: Iterable[str], reason: str) -> None:
 
 
 def _option(settings: type[Settings], f: Field[Any], shown_default: str | bool) -> Callable[[Command], Command]:
-    kind, option = settings.types()[f.name], flag(f.name)
+    kind = settings.types()[f.name]
+    option = flag(f.name)
     if kind is bool and f.default:
         option = f"{option}/--no-{option.removeprefix('--')}"
     is_interval = f.name == "sync_every" and f.metadata["at_least"] == SHORTEST

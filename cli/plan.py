@@ -51,7 +51,8 @@ def plan(*, as_json: bool, **options: Any) -> None:
 
     Example: diloco plan --params 1e9 --step-seconds 2 --machines "3:rtt_ms=100,up_mbit=50,down_mbit=200 4:slowdown=2"
     """
-    request, task = PlanRequest.of(options), TaskSettings.of(options)
+    request = PlanRequest.of(options)
+    task = TaskSettings.of(options)
     if bool(request.params) == bool(task.model):
         raise SettingError("give the model either as --model NAME or as its size, such as --params 1e9")
     if request.sync_every > max(request.steps, USUAL_SYNC_EVERY):

@@ -40,18 +40,22 @@ OUT_OF_TIME = "--max-time was reached"
 """The reason that is reported in `ended_early` when a run reaches its time limit."""
 MAX_DATASET_SIZE = 2**53
 MAX_SYNC_EVERY = 1_000_000
-ADAPTIVE, SHORTEST = 0, -1
+ADAPTIVE = 0
+SHORTEST = -1
 """The values of `sync_every` for --sync-every adaptive (the default) and --sync-every shortest."""
 SYNC_EVERY_NAMES = {ADAPTIVE: "adaptive", SHORTEST: "shortest"}
 USUAL_SYNC_EVERY = 24
 """The paper's sync interval (H). It is an adaptive run's default number of fragments, and usually its initial H."""
-SHORT_RUN_CYCLES, SHORT_RUN_SYNC_EVERY = 40, 12
+SHORT_RUN_CYCLES = 40
+SHORT_RUN_SYNC_EVERY = 12
 """A short adaptive run lowers its sync interval so that every fragment is merged SHORT_RUN_CYCLES times, but not below
 SHORT_RUN_SYNC_EVERY steps, because each merge delays or loses some work."""
-FAST_LINK_CYCLES, FAST_LINK_SYNC_EVERY = 25, 4
+FAST_LINK_CYCLES = 25
+FAST_LINK_SYNC_EVERY = 4
 """A run that still has fewer than FAST_LINK_CYCLES cycles goes down to FAST_LINK_SYNC_EVERY steps, once the links
 and the syncer have been measured and allow it. The number of cycles bounds the traffic, since links may be metered."""
-SHORTEST_SYNC_EVERY, SHORTEST_FRAGMENTS = 3, 12
+SHORTEST_SYNC_EVERY = 3
+SHORTEST_FRAGMENTS = 12
 """With --sync-every shortest, the sync interval is at least SHORTEST_SYNC_EVERY steps: a learner needs one each to send
 a delta, apply the merge and do new work. The model has SHORTEST_FRAGMENTS fragments by default, because more would cost
 too many merges per step."""
@@ -229,7 +233,8 @@ class Settings:
     def __post_init__(self) -> None:
         types = self.types()
         for f in fields(self):
-            value, kind = getattr(self, f.name), types[f.name]
+            value = getattr(self, f.name)
+            kind = types[f.name]
             check_bounds(f.name, value, **f.metadata)
             names = choices(kind)
             if names and value not in names:
@@ -417,7 +422,8 @@ class ScriptLength(NamedTuple):
         """Describe a run of this script that has `steps` global steps and starts with `learners` learners."""
         if steps == ENDLESS_STEPS:
             return "the script sets no length, so the run continues until the script or `diloco stop` ends it"
-        passes, data = steps * self.passes_per_step(learners), "the" if self.shared_data else "a learner's own"
+        passes = steps * self.passes_per_step(learners)
+        data = "the" if self.shared_data else "a learner's own"
         noun = "learners" if learners > 1 else "learner"
         text = f"the run has {steps} global steps and started with {learners} {noun}"
         if not passes:

@@ -22,12 +22,14 @@ Range = tuple[int, int]
 """A half-open range [start, stop) of positions in the sequence of all epochs' rows."""
 AHEAD_FRACTION = 0.05
 """A checkpoint may be ahead of the run by this part of the job without a warning, since learners estimate progress."""
-ASSIGNED_RANGES, REPORTED_RANGES = 8, 32
+ASSIGNED_RANGES = 8
+REPORTED_RANGES = 32
 """Limits per heartbeat: the syncer assigns a learner up to ASSIGNED_RANGES ranges of rows, and a learner reports
 the last REPORTED_RANGES ranges that it has trained on."""
 NOMINAL_BATCH = 1024
 """The batch size that is assumed, to measure progress, if a script does not declare its number of rows."""
-FREE_DIVISOR, EPOCH_FACTOR_EXPONENT = 2, 2 / 3
+FREE_DIVISOR = 2
+EPOCH_FACTOR_EXPONENT = 2 / 3
 """The script's epochs are multiplied by (step divisor / FREE_DIVISOR) ** EPOCH_FACTOR_EXPONENT. Up to FREE_DIVISOR,
 none are added, because holding the peak learning rate is enough. The exponent is below 1, so that every added learner
 still shortens the run."""
@@ -80,12 +82,14 @@ class Job(NamedTuple):
         keeps_steps = is_short and not length.in_epochs
         can_end_sooner = accumulation_steps > 1 or not keeps_steps
         is_amount_of_data = length.in_epochs or (length.share_steps and compensation != "off")
-        rows, epochs = length.dataset_size, length.steps * length.epochs_per_step
+        rows = length.dataset_size
+        epochs = length.steps * length.epochs_per_step
         if not (length.shared_data and epochs > 0 and is_amount_of_data and can_end_sooner):
             return None
         total = round_up(epochs * rows)
         if not length.steps <= total <= MAX_DATASET_SIZE:  # the size is unknown, or is in a unit such as gigabytes
-            rows, total = 0, NOMINAL_BATCH * length.steps
+            rows = 0
+            total = NOMINAL_BATCH * length.steps
         return cls(rows, epochs, total, length.steps, accumulation_steps, keeps_steps)
 
     def batch(self, epochs_per_step: float) -> float:

@@ -49,7 +49,8 @@ def create_folder(path: Path, write: Callable[[Path], object]) -> Path:
         write(temporary)
         for written in (*temporary.rglob("*"), temporary):
             sync(written)
-        target, number = path, 1
+        target = path
+        number = 1
         while not _rename_if_free(temporary, target):
             number += 1
             target = path.with_name(f"{path.name}-{number}")
@@ -100,7 +101,9 @@ class LineTail:
 
     def __init__(self, path: Path) -> None:
         self.count = 0
-        self._path, self._inode, self._offset = path, 0, 0
+        self._path = path
+        self._inode = 0
+        self._offset = 0
 
     def read(self) -> list[bytes]:
         """Return the new lines. A file that is missing or unreadable has none."""
@@ -108,7 +111,9 @@ class LineTail:
             with self._path.open("rb") as file:
                 stat = os.fstat(file.fileno())
                 if stat.st_ino != self._inode or stat.st_size < self._offset:
-                    self._inode, self._offset, self.count = stat.st_ino, 0, 0
+                    self._inode = stat.st_ino
+                    self._offset = 0
+                    self.count = 0
                 file.seek(self._offset)
                 *lines, _incomplete = file.read().split(b"\n")
         except FileNotFoundError:

@@ -33,7 +33,8 @@ from .errors import SettingError
 from .printable import encodable, json_value, printable
 from .redaction import redact
 
-_THROTTLE_SECONDS, _THROTTLE_LINES = 10.0, 3
+_THROTTLE_SECONDS = 10.0
+_THROTTLE_LINES = 3
 """The terminal shows at most _THROTTLE_LINES lines per event name and learner in _THROTTLE_SECONDS, plus warnings."""
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 _OWN_FIELDS = ("ts", "level", "process", "event")
@@ -53,7 +54,9 @@ def configure(process: str, *, json_file: Path | None = None, level: str = "info
         raise SettingError(f"--log-level must be one of {', '.join(LEVELS)}, not {level!r}")
     file = None if json_file is None else _LineFile(json_file)
     old, _outputs.file = _outputs.file, file
-    _outputs.process, _outputs.threshold, _outputs.terminal = process, LEVELS[level], terminal
+    _outputs.process = process
+    _outputs.threshold = LEVELS[level]
+    _outputs.terminal = terminal
     _outputs.throttle = _Throttle()
     if old is not None:
         old.close()
@@ -119,7 +122,8 @@ class _Throttle:
 
     def suppressed(self, event: Mapping[str, Any]) -> int | None:
         """Return how many similar events were suppressed before this one, or None to suppress this one."""
-        key, now = (event["event"], str(event.get("learner", ""))), time.monotonic()
+        key = (event["event"], str(event.get("learner", "")))
+        now = time.monotonic()
         since, count = self._windows.get(key, (now, 0))
         if now - since < _THROTTLE_SECONDS:
             self._windows[key] = (since, count + 1)
@@ -183,7 +187,8 @@ def _complete(_: Any, method: str, event: MutableMapping[str, Any]) -> MutableMa
     part = event.pop("part", "")
     process = encodable(_outputs.process or part)
     now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    level, name = method if method in LEVELS else "error", encodable(str(event.pop("event", "")))
+    level = method if method in LEVELS else "error"
+    name = encodable(str(event.pop("event", "")))
     complete: dict[str, Any] = {"ts": now, "level": level, "process": process, "event": name}
     if part and part != process:
         complete["part"] = part
@@ -246,8 +251,10 @@ class Repeats:
         self, first_seconds: float, longest_seconds: float = LONGEST_SECONDS, *, due_at: float = -math.inf
     ) -> None:
         """Schedule the first report for `due_at`. Intervals then double from `first_seconds` to `longest_seconds`."""
-        self._first, self._longest = first_seconds, longest_seconds
-        self._pause, self._due_at = first_seconds, due_at
+        self._first = first_seconds
+        self._longest = longest_seconds
+        self._pause = first_seconds
+        self._due_at = due_at
 
     def due(self, now: float) -> bool:
         """Return whether a report is due. Call it only while the condition holds.

@@ -42,13 +42,18 @@ def rounded_time(seconds: float | None) -> str:
     if seconds is None or not math.isfinite(seconds):
         return "-"
     if 0 < seconds < 0.9995:
-        count, unit = seconds * 1000, "ms"
+        count = seconds * 1000
+        unit = "ms"
     elif seconds < 120:
-        count, unit = seconds, "s"
+        count = seconds
+        unit = "s"
     elif seconds < 2 * 3600:
-        count, unit = seconds / 60, "min"
+        count = seconds / 60
+        unit = "min"
     elif seconds < 2 * 86_400:
-        count, unit = seconds / 3600, "h"
+        count = seconds / 3600
+        unit = "h"
     else:
-        count, unit = seconds / 86_400, "days"
+        count = seconds / 86_400
+        unit = "days"
     return f"{count:.2g} {unit}" if count < 10 else f"{count:.0f} {unit}"

@@ -31,7 +31,8 @@ class Child:
     """A child process that can be started repeatedly."""
 
     def __init__(self, name: str, launch: Launch, role: Role) -> None:
-        self.name, self.role = name, role
+        self.name = name
+        self.role = role
         self.process: subprocess.Popen[bytes] | None = None
         self.started_at = 0.0
         self.restart_at: float | None = None
@@ -44,7 +45,8 @@ class Child:
         return self.process is None and self.restart_at is None
 
     def start(self, now: float) -> None:
-        self.restart_at, self.started_at = None, now
+        self.restart_at = None
+        self.started_at = now
         self.process = self._launch()
 
     def poll(self, now: float) -> Exit | None:
@@ -156,7 +158,8 @@ class Tail:
     """Reads lines as they are appended to a file, without terminal escape sequences."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._partial = path, b""
+        self._path = path
+        self._partial = b""
         self._offset = path.stat().st_size if path.exists() else 0
 
     def lines(self, *, flush: bool = False) -> list[str]:

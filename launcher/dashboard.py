@@ -25,7 +25,8 @@ class Dashboard:
     """Starts `diloco dashboard` for a run, and restarts it if it exits."""
 
     def __init__(self, folder: RunFolder) -> None:
-        self._folder, self._processes = folder, ChildProcesses()
+        self._folder = folder
+        self._processes = ChildProcesses()
 
     def start(self, port: int, redis: str) -> str:
         """Start the dashboard on `port` (0 = any free port). Return its URL, or the reason why it did not start."""

@@ -60,7 +60,9 @@ class EmbeddedRedis:
             port: TCP port; 0 picks a free port.
             options: Extra server arguments, such as `("--requirepass", "secret")`. `url` omits that password.
         """
-        self.directory, self.port, self._options = directory, port, options
+        self.directory = directory
+        self.port = port
+        self._options = options
         self._child: subprocess.Popen[bytes] | None = None
 
     @property

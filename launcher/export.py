@@ -39,7 +39,9 @@ _SCRIPT_CHANGES = (
 
 def load_weights(model: nn.Module, file: Path) -> None:
     """Load a run's model file into `model`. Raises SettingError if the model's frozen base differs from the run's."""
-    tensors, base, state = load_file(file), read_base(file), model.state_dict()
+    tensors = load_file(file)
+    base = read_base(file)
+    state = model.state_dict()
     omitted = {name: spec for spec in base.tensors for name in (spec.name, *spec.tied)}
     first = next(iter(state))
     # Names have a prefix if the model was inside another module, such as a LightningModule.
@@ -64,14 +66,19 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
 
     `model`, unless empty, overrides the run's base model. With `merge`, an adapter is merged into its base.
     """
-    base, task = read_base(file), run.setup().task
-    name, revision = base.provenance.base, base.provenance.base_revision
+    base = read_base(file)
+    task = run.setup().task
+    name = base.provenance.base
+    revision = base.provenance.base_revision
     if task is not None and task.model:
-        name, revision = task.model, task.model_commit
+        name = task.model
+        revision = task.model_commit
     config = adapter_config(base.provenance)
     adapter_revision = revision or config.get("revision")
     if model not in ("", name):
-        name, revision, adapter_revision = full_name(model), "", None
+        name = full_name(model)
+        revision = ""
+        adapter_revision = None
     is_adapter = bool(config) and not merge
     if base.provenance.local and not is_adapter:
         raise SettingError(f"{base.provenance.describe_local()}; use a site's own saved model, or {PLAIN_FILE}")

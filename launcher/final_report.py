@@ -99,7 +99,9 @@ def show_verdict(source: RunSource, console: PlainConsole) -> None:
     """Print any warnings about the model, and how to export the best checkpoint if it may beat the final model."""
     view = RunView(source)
     view.read()
-    metrics, alert, folder = view.status.metrics, view.verdict.alert, source.folder
+    metrics = view.status.metrics
+    alert = view.verdict.alert
+    folder = source.folder
     for message in (metrics.missing_work, alert.message if alert else None):
         if message:
             console.print(f"warning: {printable(message)}", style="yellow", soft_wrap=True)
@@ -131,7 +133,8 @@ def describe_differing_evaluations(logged: Sequence[Mapping[str, Any]]) -> str:
     rows = [row for row in logged if is_evaluation_loss(row["name"]) and row["value"] is not None]
     if not rows:
         return ""
-    name, step = rows[-1]["name"], max(row["step"] for row in rows)
+    name = rows[-1]["name"]
+    step = max(row["step"] for row in rows)
     losses = {row["learner"]: row["value"] for row in rows if (row["name"], row["step"]) == (name, step)}
     if not losses or math.isclose(min(losses.values()), max(losses.values()), rel_tol=_SAME_LOSS):
         return ""
@@ -153,7 +156,8 @@ def save_report(folder: RunFolder, console: PlainConsole) -> None:
 
 def _save_verdict(folder: RunFolder) -> None:
     """Add any warning about the loss to summary.json. The syncer cannot, as it may exit before the last evaluation."""
-    view, summary = RunView(RunSource.of_summary(folder)), folder.summary()
+    view = RunView(RunSource.of_summary(folder))
+    summary = folder.summary()
     view.read()
     if summary and (alert := view.verdict.alert):
         summary["warnings"] = {**RunMetrics.read(summary).warnings, "loss": alert.message}
@@ -202,7 +206,8 @@ def _show_sample(folder: RunFolder, console: PlainConsole, prompt: str) -> None:
 
 def evaluate_final_model(folder: RunFolder, data: Path | None, local: LocalOptions | None = None) -> None:
     """Run the final and initial evaluations of a finished run if the evaluator missed them. `data` is --data."""
-    setup, t = folder.setup(), folder.summary()["t"]
+    setup = folder.setup()
+    t = folder.summary()["t"]
     evaluated = {row["part"] for row in folder.evaluations() if row["size"] == "full" and row["t"] >= t}
     if REPORTED_PART in evaluated or setup.task is None:
         return
@@ -212,7 +217,8 @@ def evaluate_final_model(folder: RunFolder, data: Path | None, local: LocalOptio
     from ..recipes.evaluator import Evaluator
     from .export import load_weights
 
-    task, seed = make_task(setup.task, data, local or LocalOptions.of_run(setup)), setup.settings.seed
+    task = make_task(setup.task, data, local or LocalOptions.of_run(setup))
+    seed = setup.settings.seed
     model = task.model_on(seed, select_device(task.local.eval_device or "auto", "--eval-device"))
     evaluator = Evaluator(folder.path, task, model, seed, start_step=setup.settings.start_step)
     versions = folder.summary().get("versions", [])

@@ -101,7 +101,8 @@ def _check_task(setup: Setup, config: UpConfig) -> None:
         if warning := next((data.warning for data in used if data.warning), ""):
             echo(f"diloco: {warning}", err=True)
         model_folder(setup.task, setup.task.model, weights=bool(used) and not setup.task.from_scratch)
-        steps, learners = setup.settings.steps, max(config.learners, config.wait_for)
+        steps = setup.settings.steps
+        learners = max(config.learners, config.wait_for)
         if config.learners and not setup.settings.epochs and (passes := task.passes(steps * learners)):
             length = f"--steps {steps} with {flag('wait_for' if learners > config.learners else 'learners')} {learners}"
             echo(f"diloco: {length} makes about {passes:.3g} passes over the data", err=True)
@@ -195,7 +196,8 @@ def _inherited_command(
     folder: RunFolder | None, setup: Setup, given: Mapping[str, Any], config: UpConfig
 ) -> Command | None:
     """Return the command for learners that continue the run of `setup`: the given one, or else that run's."""
-    command, name = _given_command(given, config), folder.name if folder else setup.settings.run
+    command = _given_command(given, config)
+    name = folder.name if folder else setup.settings.run
     if setup.task is not None:
         if command is not None:
             raise SettingError(f"{name} is trained by the built-in learner; omit the command")
@@ -229,7 +231,8 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
             echo("diloco: --wait-for has no effect, because this run has begun; others can join at any time", err=True)
         if folder.has_finished(setup.settings.steps, setup.max_time):
             done = folder.summary().get("t")
-            steps, epochs = setup.settings.steps, setup.settings.epochs
+            steps = setup.settings.steps
+            epochs = setup.settings.epochs
             length = f"--epochs above {epochs:g}" if epochs else f"--steps above {steps}"
             raise SettingError(
                 f"{folder.name} has finished its {done} steps, and its model is {folder.name}/{folder.model.name}; to "
@@ -257,7 +260,8 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
 def _check_time_left(folder: RunFolder, setup: Setup) -> None:
     """Raise SettingError if --max-time would end a resumed run before its next step."""
     summary = folder.summary()
-    used_seconds, before = summary.get("time_used_seconds") or 0, summary.get("max_time_seconds") or 0
+    used_seconds = summary.get("time_used_seconds") or 0
+    before = summary.get("max_time_seconds") or 0
     if summary.get("state") != "finished" and setup.max_time == before:
         return  # even without any time left, it needs its last rounds
     if summary.get("ended_early") == OUT_OF_TIME:
@@ -283,7 +287,8 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
         SettingError: The options are invalid or conflict with the existing run, or Redis is unsuitable.
     """
     key = held_key(given.get("key"), "syncer")
-    storage, directory = given.get("storage", ""), given.get("directory")
+    storage = given.get("storage", "")
+    directory = given.get("directory")
     run = run_of(key, given.get("run", ""), given.get("key")) or given.get("run", RunSettings.run)
     is_run_specified = key is not None or "run" in given or bool(directory)
     if not is_run_specified and (stored := stored_setup(storage)):
@@ -344,7 +349,8 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
     for name in ("init", "own_model"):
         if given.get("model") and given.get(name):
             raise SettingError(f"--model and {flag(name)} both choose the run's model; omit one of them")
-    settings, task = RunSettings.of(options), new_task_settings(options)
+    settings = RunSettings.of(options)
+    task = new_task_settings(options)
     if "init" in given:
         from ..syncer.storage.model_file import check_model_file
 
@@ -371,7 +377,8 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
 
 def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, Any] | None) -> Setup:
     """Build the setup of a new run that --init starts from another run: that run's setup, overridden by `options`."""
-    old, run = origin.setup, options.get("run", RunSettings.run)
+    old = origin.setup
+    run = options.get("run", RunSettings.run)
     # The run of an orphan's file is gone, so its name may be used again, along with its keys.
     if run == old.settings.run and origin.checkpoint is not None:
         raise SettingError(f"--init starts a new run, so it needs a name other than {run}; choose a different --run")
@@ -380,7 +387,9 @@ def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, 
     options = {name: value for name, value in options.items() if name != "epochs"}  # now rounded to whole steps
     inherited = vars(old.settings) | {"run": run, "start_step": origin.step}
     inherited["shares_epochs"] &= "steps" not in options
-    settings, task, data_hash = RunSettings.of({**inherited, **options}), old.task, old.data_hash
+    settings = RunSettings.of({**inherited, **options})
+    task = old.task
+    data_hash = old.data_hash
     if task is None:
         if own := _task_options(options):
             raise SettingError(f"the learners of {old.settings.run} bring their own model; omit {own[0]}")
@@ -479,7 +488,8 @@ def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConf
         SettingError: A given port is in use, or the given Redis is unsuitable.
     """
     host = config.host or LOOPBACK
-    broker, store = port_of(former.get("broker"), local_host(host)), port_of(former.get("redis"))
+    broker = port_of(former.get("broker"), local_host(host))
+    store = port_of(former.get("redis"))
     is_mapped = bool(config.advertise) and not config.via
     if is_mapped:  # the mapping would not follow the broker to the next free port
         config = replace(config, broker_port=config.broker_port or broker or DEFAULT_PORT)

@@ -81,7 +81,8 @@ def evaluator(prepared: Prepared) -> Program:
 
 def learners(prepared: Prepared) -> list[Program]:
     """Return the learners: copies of the user's command, or else of `diloco learner`."""
-    config, names = prepared.config, learner_names(prepared)
+    config = prepared.config
+    names = learner_names(prepared)
     if not names:
         return []
     if prepared.command is None:
@@ -116,7 +117,8 @@ def _built_in_learner(prepared: Prepared, name: str, device: str) -> Program:
 
 
 def _launch_script(prepared: Prepared, command: Command, name: str, gpus: list[str]) -> subprocess.Popen[bytes]:
-    config, outcomes = prepared.config, outcomes_folder(prepared.folder, name)
+    config = prepared.config
+    outcomes = outcomes_folder(prepared.folder, name)
     is_restart = outcome.has_joined(outcomes) or prepared.folder.has_merged()
     shutil.rmtree(outcomes, ignore_errors=True)  # those of the previous start
     with suppress(OSError):  # on a full disk, only the script's own exit code is available
@@ -140,7 +142,8 @@ def _launch_script(prepared: Prepared, command: Command, name: str, gpus: list[s
         environment |= {"MASTER_PORT": str(free_port()), "PET_STANDALONE": "1", "PET_LOCAL_ADDR": "127.0.0.1"}
     inherited = os.environ.get("OMP_NUM_THREADS", "")
     share = int(inherited) if inherited.isdecimal() else usable_cores() // (config.learners * max(1, len(gpus)))
-    words, threads = reaper.wrap(command.for_learner(name)), config.threads or max(1, share)
+    words = reaper.wrap(command.for_learner(name))
+    threads = config.threads or max(1, share)
     return spawn(words, prepared.folder.stderr(name), threads, environment, command.directory)
 
 

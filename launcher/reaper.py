@@ -32,7 +32,8 @@ def wrap(command: Sequence[str]) -> list[str]:
 
 def main(parent: int, command: list[str]) -> None:
     die_with(parent)
-    leader, token = os.getpid(), os.urandom(16).hex()
+    leader = os.getpid()
+    token = os.urandom(16).hex()
     if os.fork():
         os.environ[_MARKER] = token
         execute(command)

@@ -29,12 +29,14 @@ class RemoteAccess:
 
     def __init__(self, folder: RunFolder, config: UpConfig) -> None:
         self.description: list[tuple[str, str]] = []
-        self._folder, self._config = folder, config
+        self._folder = folder
+        self._config = config
         self._tunnel: Tunnel | None = None
 
     def open(self) -> None:
         """Open the tunnel, if any, and record the addresses at which other machines join. Raises SettingError."""
-        config, former = self._config, self._folder.advertised()
+        config = self._config
+        former = self._folder.advertised()
         if config.host is None:
             return
         addresses = self._open_tunnel(former) if config.via else []
@@ -68,7 +70,8 @@ class RemoteAccess:
             if config.resume is None:
                 raise
             raise SettingError(f"{error}. To resume without the tunnel, add --via ''") from error
-        own, relayed = str(Address(LOOPBACK, tunnel.port)), str(Address(host or tunnel.host, tunnel.port))
+        own = str(Address(LOOPBACK, tunnel.port))
+        relayed = str(Address(host or tunnel.host, tunnel.port))
         if tunnel.is_public is False:
             if config.advertise:
                 raise SettingError(f"{config.via} cannot relay for other machines; {_GATEWAY_PORTS}")

@@ -9,16 +9,19 @@ from enum import Enum, auto
 from ..common.errors import PERMANENT_EXIT_CODES, SettingError, Unavailable
 from ..common.process.signals import STOP_EXIT_CODES
 
-FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 0.5, 30.0
+FIRST_DELAY_SECONDS = 0.5
+LONGEST_DELAY_SECONDS = 30.0
 """The delay before a restart begins at FIRST_DELAY_SECONDS, and doubles with each exit up to LONGEST_DELAY_SECONDS."""
 SETTLED_SECONDS = 60.0
 """The restart delay is reset once a process has run this long."""
 STARTUP_SECONDS = 15.0
 """A failure within this time of a process's start counts as a failed start. This does not apply to user scripts."""
-MAX_FAILURES_BEFORE_MERGE, MAX_FAILURES = 5, 10
+MAX_FAILURES_BEFORE_MERGE = 5
+MAX_FAILURES = 10
 """A process is no longer restarted after MAX_FAILURES consecutive failed starts, which take two to three minutes. Until
 the run's first merge, the limit is MAX_FAILURES_BEFORE_MERGE."""
-SCRIPT_HEALTHY_SECONDS, MAX_SCRIPT_FAILURES = 600.0, 3
+SCRIPT_HEALTHY_SECONDS = 600.0
+MAX_SCRIPT_FAILURES = 3
 """A user's script is not restarted after MAX_SCRIPT_FAILURES failures. Running for SCRIPT_HEALTHY_SECONDS resets the
 count, if the script has joined.
 

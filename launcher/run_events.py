@@ -28,8 +28,10 @@ class RunEvents:
         self.external_learners: set[str] = set()
         """Live learners that were started elsewhere."""
         self.has_final_model = False
-        self._learners, self._may_rename = learners, may_rename
-        self._syncer, self._evaluator = LineTail(folder.log("syncer")), LineTail(folder.log("evaluator"))
+        self._learners = learners
+        self._may_rename = may_rename
+        self._syncer = LineTail(folder.log("syncer"))
+        self._evaluator = LineTail(folder.log("evaluator"))
         for tail in (self._syncer, self._evaluator):
             tail.read()  # skip the events from before a resume
 

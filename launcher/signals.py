@@ -37,7 +37,8 @@ class StopRequest:
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if not self.requested:
-            self.requested, self.is_by_user = True, number != signal.SIGTERM
+            self.requested = True
+            self.is_by_user = number != signal.SIGTERM
         elif number != signal.SIGHUP:  # a closing terminal may send SIGHUP twice
             self.on_second()
             if sys.stderr.isatty():

@@ -33,12 +33,15 @@ log = get_logger("up")
 
 JOIN_NOTICE_SECONDS = 60.0
 """Time after which the user is told that a script has not joined."""
-_SYNCER_STOP_SECONDS, _LEARNERS_STOP_SECONDS, _REST_STOP_SECONDS = 600.0, 2.0, 1.0
+_SYNCER_STOP_SECONDS = 600.0
+_LEARNERS_STOP_SECONDS = 2.0
+_REST_STOP_SECONDS = 1.0
 """Time between the stop signal and SIGKILL for, respectively: the syncer; the evaluator and learners with nothing to
 save; the broker and Redis. The syncer saves about 1 GB per 100 million parameters."""
 _LEARNERS_SAVE_SECONDS = 30.0
 """Shutdown timeout for learners that may be uploading their work and saving their state."""
-_LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
+_LEARNERS_FINISH_SECONDS = 20.0
+_EVALUATOR_FINISH_SECONDS = 120.0
 """How long the built-in learners and the evaluator get to exit on their own after the syncer has finished."""
 _NOT_JOINED = "{name} has not joined after {seconds:.0f} s; unless it is loading, " + outcome.HOW_TO_JOIN
 _ONLY_LOCAL = (
@@ -70,7 +73,8 @@ class Supervisor:
     """
 
     def __init__(self, prepared: Prepared, show: Callable[[list[str]], None]) -> None:
-        self.prepared, self.folder = prepared, prepared.folder
+        self.prepared = prepared
+        self.folder = prepared.folder
         self.processes = ChildProcesses()
         self.learners = programs.learner_names(prepared)
         self.broker = programs.broker_address(prepared)
@@ -112,7 +116,8 @@ class Supervisor:
     # --- start -------------------------------------------------------------------------------------------------------
     def start(self) -> None:
         """Start all processes. Learners start before the evaluator, so that training begins sooner."""
-        prepared, config = self.prepared, self.prepared.config
+        prepared = self.prepared
+        config = self.prepared.config
         if config.share_data and config.data is not None:
             from ..recipes.data_archive import write_archive
 
@@ -192,7 +197,8 @@ class Supervisor:
             DilocoError: The run cannot continue.
         """
         self._has_merged |= merged
-        now, was_finished = time.monotonic(), self.finished
+        now = time.monotonic()
+        was_finished = self.finished
         exits = self.processes.poll(now)
         messages = self._events.update()  # after the poll, so that it has all events that preceded these exits
         exited = {child.name for child, _ in exits}
@@ -230,7 +236,8 @@ class Supervisor:
             # them: with --redis, they may be those of an earlier `diloco up`.
             learners_have_progress = self._has_merged and not self._events.joined.isdisjoint(self.learners)
             self._is_storage_lost = learners_have_progress and not self._events.has_final_model
-        name, stage = child.name, self._stage(child)
+        name = child.name
+        stage = self._stage(child)
         self._events.joined.discard(name)
         self._join_notices.pop(name, None)
         action = child.handle(ended, stage, now)
@@ -283,7 +290,8 @@ class Supervisor:
 
     def _error(self, child: Child, ended: Exit) -> DilocoError:
         """Build the error for a process that is not restarted. Permanent and settings errors keep their exit code."""
-        name, keeps_code = child.name, ended.is_rejection or ended.code in PERMANENT_EXIT_CODES
+        name = child.name
+        keeps_code = ended.is_rejection or ended.code in PERMANENT_EXIT_CODES
         failed = f"{name} failed ({ended})"
         if child.role is Role.SCRIPT and ended.code == 0:
             message = f"{name} exited without joining; {outcome.HOW_TO_JOIN}"

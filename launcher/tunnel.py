@@ -42,10 +42,12 @@ _OPTIONS = (
     "RemoteCommand=none",
     "LogLevel=ERROR",
 )
-_LOGIN_SECONDS, _REQUEST_SECONDS = 30.0, 10.0
+_LOGIN_SECONDS = 30.0
+_REQUEST_SECONDS = 10.0
 _INTERVAL_SECONDS = 1.0
 """Interval between the keep-alive lines without which the other machine closes the tunnel (see `_WATCHDOG`)."""
-_RETRY_SECONDS, _REJECTED_SECONDS = 7.0, 150.0
+_RETRY_SECONDS = 7.0
+_REJECTED_SECONDS = 150.0
 """SSH logins are at least _RETRY_SECONDS apart, or _REJECTED_SECONDS after a rejected one. By default, `ufw limit` bans
 a client that connects six times in 30 s, and fail2ban one that is rejected five times in ten minutes."""
 _WATCHDOG = (
@@ -76,7 +78,8 @@ class Tunnel:
     """
 
     def __init__(self, via: str, broker: Address) -> None:
-        self.via, self._broker = via, broker
+        self.via = via
+        self._broker = broker
         self.host, self.port = "", 0
         self.is_public: bool | None = None
         self._ssh, *options = _ssh_command()
@@ -119,7 +122,8 @@ class Tunnel:
             retry_at = time.monotonic() + _RETRY_SECONDS
             try:
                 if master is None:
-                    master, reported = self._connect([self.port]), ""
+                    master = self._connect([self.port])
+                    reported = ""
                     self._report("tunnel_reopened", f"the tunnel to {self.via} is open again")
                 self._feed_watchdog(master)
                 self._report("tunnel_lost", f"the tunnel to {self.via} is down; reopening it")
@@ -151,7 +155,8 @@ class Tunnel:
         """Log in and forward one of `ports`. Returns the process that holds the connection."""
         master = self._log_in()
         # sshd reports success if it can bind either IPv4 or IPv6, so its answer does not prove that a port was free.
-        taken, target = self._listening(), str(self._broker).removeprefix("tcp://")
+        taken = self._listening()
+        target = str(self._broker).removeprefix("tcp://")
         free = [port for port in ports if port not in taken]
         for port in free:
             if self._run("-O", "forward", "-R", f"*:{port}:{target}", *self._through_master()) is not None:
@@ -168,7 +173,8 @@ class Tunnel:
         # A socket's path is limited to about 100 bytes, which a cluster's TMPDIR can exceed.
         parent = "/tmp" if os.access("/tmp", os.W_OK) else None  # noqa: S108 only the parent of a private folder
         folder = Path(self._connection.enter_context(TemporaryDirectory(prefix="diloco-ssh-", dir=parent)))
-        self._control, output = folder / "control", folder / "output"
+        self._control = folder / "control"
+        output = folder / "output"
         arguments = ["-N", "-M", "-S", str(self._control), *(f"-o{option}" for option in _OPTIONS), *self._login]
         with output.open("wb") as file:
             master = self._start(*arguments, stdin=subprocess.DEVNULL, stderr=file)
@@ -180,7 +186,8 @@ class Tunnel:
 
     def _login_error(self, output: str) -> SettingError:
         reason = output.strip().rpartition("\n")[2].rstrip(".")[:200] or "no answer"
-        failure, login = f"ssh cannot log in to {self.via} ({reason})", shlex.join(["ssh", *self._login])
+        failure = f"ssh cannot log in to {self.via} ({reason})"
+        login = shlex.join(["ssh", *self._login])
         if "Host key verification failed" in output:
             return LoginRejected(f"{failure}; run `{login}` once to check and accept its host key")
         if "Permission denied" in output or "authentication failures" in output:

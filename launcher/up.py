@@ -129,7 +129,8 @@ def _serve(
 
 
 def _print_start(supervisor: Supervisor, dashboard: Dashboard, access: RemoteAccess, console: PlainConsole) -> None:
-    settings, folder = supervisor.prepared.setup.settings, supervisor.folder
+    settings = supervisor.prepared.setup.settings
+    folder = supervisor.folder
     lines = [f"run {settings.run} in {folder.name}, broker {supervisor.broker}"]
     if settings.epochs:
         lines += [f"  length:       {settings.epochs:.4g} {'epoch' if settings.epochs == 1 else 'epochs'}"]
@@ -161,7 +162,9 @@ def _how_to_join(supervisor: Supervisor, *, is_terminal: bool) -> list[str]:
     The user's command is omitted, because it may contain secrets. The invitation is shown only on a terminal, because
     redirected output ends up in logs.
     """
-    config, task, lines = supervisor.prepared.config, supervisor.prepared.setup.task, []
+    config = supervisor.prepared.config
+    task = supervisor.prepared.setup.task
+    lines = []
     folder = shlex.quote(display_path(supervisor.folder.path))
     if config.host is None:
         words = ["learner", "--broker", supervisor.broker]
@@ -186,7 +189,8 @@ def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
 
     Remote machines get placeholders, since their paths differ.
     """
-    is_remote, data = config.host is not None, config.data
+    is_remote = config.host is not None
+    data = config.data
     words = []
     is_model_folder = bool(task.model) and not task.model_commit
     if is_model_folder:
@@ -206,7 +210,9 @@ def _supervise(
 ) -> None:
     """Restart processes and show progress until the run finishes or a stop is requested."""
     source = RunSource(supervisor.prepared.setup.settings.run, supervisor.redis, supervisor.folder, is_url_given=True)
-    now, shown_at, sync_choice = RunStatus(metrics=RunMetrics(run=source.run, state="starting")), 0.0, ""
+    now = RunStatus(metrics=RunMetrics(run=source.run, state="starting"))
+    shown_at = 0.0
+    sync_choice = ""
     failures = Repeats(60.0)
     reported: dict[str, Any] = {}
     while not (supervisor.is_done or stop_request.requested):
@@ -251,7 +257,8 @@ def _remove_run(prepared: Prepared) -> None:
 
 def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConsole) -> None:
     """Print the results of a finished run, or how to continue a stopped one."""
-    folder, config = supervisor.folder, supervisor.prepared.config
+    folder = supervisor.folder
+    config = supervisor.prepared.config
     final = read_summary(folder)  # first, because the folder may be removed
     saved = save_final_folder(folder) if supervisor.finished else ""
     if supervisor.finished and not stop_request.requested:

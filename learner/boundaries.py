@@ -61,9 +61,14 @@ class BoundaryHandler:
         tape: LearnerTape,
         setup: Setup,
     ) -> None:
-        self._link, self._lockstep, self._setup = link, lockstep, setup
-        self._exchange, self._counters = exchange, exchange.counters
-        self._checks, self._recorder, self._tape = checks, recorder, tape
+        self._link = link
+        self._lockstep = lockstep
+        self._setup = setup
+        self._exchange = exchange
+        self._counters = exchange.counters
+        self._checks = checks
+        self._recorder = recorder
+        self._tape = tape
         self._buffers = buffers
         self.finished = self.preempted = self.run_stopped = self.has_idle_ranks = False
         self._is_resetting = False
@@ -106,7 +111,8 @@ class BoundaryHandler:
         A learner that `has_data` also returns if the run needs more steps after all. That happens if it assumed during
         an outage that the run was over (see `RunClock.is_probably_over`), or if it takes over another learner's rows.
         """
-        began, self._recorder.has_data = self._link.now(), has_data
+        began = self._link.now()
+        self._recorder.has_data = has_data
         try:
             while not (self.finished or self.preempted):
                 keeps_waiting = self.handle_idle()
@@ -140,7 +146,8 @@ class BoundaryHandler:
         Returns:
             The time by which the upload must end, or None if there is nothing to upload.
         """
-        pending, preempted_at = self._lockstep.last_boundary(), self._link.mailbox.preempted_at
+        pending = self._lockstep.last_boundary()
+        preempted_at = self._link.mailbox.preempted_at
         if pending.failure is not None:
             log.warning("left_without_answers", learner=self._link.me.name, message=str(pending.failure))
         if preempted_at is None and not self.run_stopped:
@@ -189,7 +196,8 @@ class BoundaryHandler:
     # --- recovering from non-finite values ---------------------------------------------------------------------------
     def _begin_reset(self) -> None:
         """Recover from NaN or infinity by fetching the global model again. Raises Diverged if it did so recently."""
-        name, step = self._link.me.name, self._counters.now.steps
+        name = self._link.me.name
+        step = self._counters.now.steps
         if self._last_reset_step is not None and step - self._last_reset_step <= FORGIVEN_AFTER_STEPS:
             is_scaled = self._recorder.scales_lr and self._lockstep.progress(self._link.now()).learners > 1
             raise Diverged(
@@ -203,7 +211,8 @@ class BoundaryHandler:
         self._link.wake()
 
     def _end_reset(self) -> None:
-        self._is_resetting, self._last_reset_step = False, self._counters.now.steps
+        self._is_resetting = False
+        self._last_reset_step = self._counters.now.steps
         healed = heal_moments(self._checks.optimizers.all)
         self._recorder.losses.forget_pending()
         log.warning("reset", learner=self._link.me.name, local_steps=self._last_reset_step, moments_cleared=healed)
@@ -216,7 +225,8 @@ class BoundaryHandler:
         self._checks.check_static_tensors()
 
     def _report_stopped_run(self) -> None:
-        self.run_stopped, error = True, RunStopped.of(self._link.me.run)
+        self.run_stopped = True
+        error = RunStopped.of(self._link.me.run)
         log.warning("run_stopped", learner=self._link.me.name, message=str(error))
         outcome.record(outcome.Outcome(error.exit_code, str(error), is_error=True))
 

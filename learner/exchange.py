@@ -18,8 +18,10 @@ class ModelExchange:
     """
 
     def __init__(self, mailbox: Mailbox, joined: Joined, local_model: LocalModel, counters: Counters) -> None:
-        self.plan, self.settings = joined.plan, joined.settings
-        self.local_model, self.counters = local_model, counters
+        self.plan = joined.plan
+        self.settings = joined.settings
+        self.local_model = local_model
+        self.counters = counters
         self.anchors: list[PublicFragment] = list(joined.public)
         """The published version of each fragment that was last applied. The next delta is measured from it."""
         self._mailbox = mailbox
@@ -91,7 +93,8 @@ class ModelExchange:
         Returns the step and token counts at which the kept training began, which is where the next delta starts.
         Returns None if the fragment was simply overwritten.
         """
-        fragment, vector = self.plan.fragments[arrival.fragment], arrival.public.vector
+        fragment = self.plan.fragments[arrival.fragment]
+        vector = arrival.public.vector
         if may_keep_progress and self._would_lose_outage_work(arrival):
             return arrival.own  # only the anchor moves, so the next delta holds the work of the outage
         capture = self._captures.pop(arrival.fragment, None)
@@ -116,7 +119,8 @@ class ModelExchange:
         return self.settings.rebases(self.counters.now.steps - capture.until.steps)
 
     def _capture(self, call: Call) -> Capture:
-        fragment, anchor = self.plan.fragments[call.fragment], self.anchors[call.fragment]
+        fragment = self.plan.fragments[call.fragment]
+        anchor = self.anchors[call.fragment]
         is_read = self._mailbox.sends(call.fragment) or self._keeps_captures
         theta = self.local_model.new_buffer(fragment.length if is_read else 0)
         ready = self.local_model.capture(fragment, theta) if is_read else ()

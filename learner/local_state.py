@@ -19,7 +19,8 @@ log = get_logger("learner")
 
 RAMP_STEPS = 20
 """Inner steps over which a learner that joined without optimizer moments warms up its learning rate."""
-STALE_STEPS, STALE_SHARE = 1000, 0.1
+STALE_STEPS = 1000
+STALE_SHARE = 0.1
 """A saved optimizer state is not restored if its age in global steps, minus one checkpoint interval, exceeds both
 STALE_STEPS and the fraction STALE_SHARE of the run's length.
 """
@@ -33,7 +34,9 @@ class LocalState:
         self, me: Identity, exchange: ModelExchange, optimizers: OptimizerWatch, *, rank: int, ramps: bool
     ) -> None:
         """`rank` is this process's rank in the learner. `ramps` enables the learning-rate warm-up of a late joiner."""
-        self._me, self._exchange, self._optimizers = me, exchange, optimizers
+        self._me = me
+        self._exchange = exchange
+        self._optimizers = optimizers
         self._rank_key = f"rank-{rank}"
         self._ramps = ramps
         self._restored_steps = 0

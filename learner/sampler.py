@@ -38,7 +38,10 @@ class RunSampler(Sampler[int]):
         self, rows: int, queue: RowQueue | None, *, run_seed: int, own_seed: int, rank: int, world_size: int
     ) -> None:
         self.is_shared = queue is not None
-        self._rows, self._queue, self._rank, self._world_size = rows, queue, rank, world_size
+        self._rows = rows
+        self._queue = queue
+        self._rank = rank
+        self._world_size = world_size
         # Around the end of an epoch, an assignment can span two epochs.
         self._order = lru_cache(maxsize=2)(partial(_permutation, rows, run_seed))
         self._own_rows = (int(row) for epoch in count() for row in _permutation(rows, own_seed, epoch))

@@ -345,7 +345,9 @@ class Session:
         lockstep: Lockstep | None = None,
         sigterm: SigtermHandler | None = None,
     ) -> None:
-        self.name, self.incarnation, self.run = link.me.name, link.me.incarnation, link.me.run
+        self.name = link.me.name
+        self.incarnation = link.me.incarnation
+        self.run = link.me.run
         self.settings: RunSettings = joined.settings
         self.task: TaskSettings | None = joined.task
         outcome.record_join()
@@ -370,7 +372,8 @@ class Session:
         self._load_global_model(joined)
         buffers.joined()
 
-        in_mid_run, group = joined.t > 0, self._lockstep.group
+        in_mid_run = joined.t > 0
+        group = self._lockstep.group
         self._checks = StepChecks(
             self.name,
             local_model,
@@ -400,7 +403,8 @@ class Session:
             tape=self._tape,
             setup=Setup(settings=self.settings, task=self.task),
         )
-        rows, length = link.mailbox.rows, link.me.length or ScriptLength()
+        rows = link.mailbox.rows
+        length = link.me.length or ScriptLength()
         rows.epochs_per_step = length.epochs_per_step
         rows.accumulation_steps = rows.mean_accumulation = length.accumulation_steps
         self._boundaries.start()
@@ -590,7 +594,8 @@ class Session:
             ```
         """
         self._guard.check("sampler()")
-        queue, length = self._link.mailbox.rows, self._link.me.length or ScriptLength()
+        queue = self._link.mailbox.rows
+        length = self._link.me.length or ScriptLength()
         is_shared = shares_rows(len(dataset), length, queue.assignment.job if queue.assignment else None)
         self._sharing.uses_sampler = is_shared
         self.adapter.compare_rows(dataset)
@@ -772,7 +777,8 @@ class Session:
         The syncer writes its checkpoints at the same global steps. Call this method after step(). All ranks of a
         learner get the same result.
         """
-        every, step = self.settings.checkpoint_every, self._progress_now().step
+        every = self.settings.checkpoint_every
+        step = self._progress_now().step
         if not every or self._boundaries.has_idle_ranks:  # an idle rank would not take part in the save
             return False
         if step // every <= self._checkpoint_step // every:
@@ -826,11 +832,14 @@ class Session:
             DilocoError: The call is nested, follows close(), or comes from a different process or thread.
         """
         self._guard.check_may_swap()
-        local_model, entered_at = self._exchange.local_model, self._link.now()
+        local_model = self._exchange.local_model
+        entered_at = self._link.now()
         public = self._lockstep.newest(self._exchange.anchors)
         versions = tuple(fragment.version for fragment in public)
-        kept, vectors = local_model.keep_parameters(), [fragment.vector for fragment in public]
-        self._guard.is_swapped, self._swapped = True, (kept, vectors)
+        kept = local_model.keep_parameters()
+        vectors = [fragment.vector for fragment in public]
+        self._guard.is_swapped = True
+        self._swapped = (kept, vectors)
         self._evaluated = self._lockstep.progress(entered_at).step, versions
         self._checks.steps.before_swap()
         saving_seconds = self._link.now() - entered_at
@@ -844,7 +853,8 @@ class Session:
                 restoring_at = self._link.now()
                 local_model.put_back(kept)
                 self._checks.steps.disregard_writes()
-                self._guard.is_swapped, self._swapped = False, None
+                self._guard.is_swapped = False
+                self._swapped = None
                 now = self._link.now()
                 self._recorder.timer.leave_out(now - entered_at, ours=saving_seconds + now - restoring_at)
 
@@ -888,7 +898,8 @@ class Session:
         self._guard.is_closed = True
         open_sessions.discard(self)
         self._checks.optimizers.close()
-        now, upload_deadline = self._link.now(), None
+        now = self._link.now()
+        upload_deadline = None
         with ExitStack() as afterwards:
             afterwards.callback(self._sigterm.uninstall)
             try:

@@ -29,7 +29,9 @@ class StepRecorder:
     """Records the times, losses and batches that the learner's heartbeats report. Only the training thread uses it."""
 
     def __init__(self, link: SessionLink, counters: Counters, checks: StepChecks) -> None:
-        self._link, self._counters, self._checks = link, counters, checks
+        self._link = link
+        self._counters = counters
+        self._checks = checks
         self.timer = StepTimer(link.now())
         self.losses = LossWatch()
         self.has_data = True

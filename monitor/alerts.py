@@ -105,7 +105,8 @@ def down_alerts(
         and (row.name in requested or silent_seconds[row.name] < RECENTLY_DOWN_SECONDS)
     ]
     if down:
-        names, seconds = first_names([row.name for row in down]), min(silent_seconds[row.name] for row in down)
+        names = first_names([row.name for row in down])
+        seconds = min(silent_seconds[row.name] for row in down)
         known = sorted({printable(row.host) for row in down if row.host})
         hosts = first_names(known) if len(known) <= MAX_PER_KIND else f"their {len(known)} machines"
         where = f" on {hosts}" if hosts else ""

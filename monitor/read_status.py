@@ -123,7 +123,8 @@ class RunStatus:
     @property
     def blocked(self) -> str:
         """A message with the reason why the run cannot merge, and for how long; '' if it is not blocked."""
-        why, seconds = self.metrics.blocked, self.metrics.blocked_seconds or 0
+        why = self.metrics.blocked
+        seconds = self.metrics.blocked_seconds or 0
         return f"blocked for {rounded_time(seconds)}: {printable(why)}" if why else ""
 
     @property
@@ -139,7 +140,8 @@ class RunStatus:
     @property
     def saving(self) -> str:
         """A message with the last checkpoint's age and any error that prevents saving; '' if there is neither."""
-        saved_at, error = self.metrics.saved_at, self.metrics.save_error
+        saved_at = self.metrics.saved_at
+        error = self.metrics.save_error
         failing = f", failing: {printable(error)}" if error else ""
         if saved_at is None:
             return f"no checkpoint yet{failing}" if error else ""
@@ -222,7 +224,8 @@ class RunStatus:
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `diloco status --json`: the keys of `diloco up --json`, the state, and process ids."""
-        metrics, trouble = self.metrics, {"trouble": self.trouble} if self.trouble else {}
+        metrics = self.metrics
+        trouble = {"trouble": self.trouble} if self.trouble else {}
         return (
             self.results()
             | trouble
@@ -297,7 +300,10 @@ class RunSource:
 
     def __init__(self, run: str, url: str, folder: RunFolder | None = None, *, is_url_given: bool = False) -> None:
         """Read `run` from the Redis at `url`. With `is_url_given`, do so even if no `diloco up` holds `folder`."""
-        self.run, self.folder, self._url, self._is_url_given = run, folder, url, is_url_given
+        self.run = run
+        self.folder = folder
+        self._url = url
+        self._is_url_given = is_url_given
         self.live_url = ""
         """The URL of Redis if the last reading came from there, and otherwise empty."""
         self._has_ended = False
@@ -310,7 +316,8 @@ class RunSource:
         """The last reading in which Redis had the run."""
         self._updated_at: float | None = None
         """The syncer's last write to Redis, in Unix seconds by its clock."""
-        self._clock_offset, self._read_at = 0.0, -math.inf
+        self._clock_offset = 0.0
+        self._read_at = -math.inf
 
     @classmethod
     def of_summary(cls, folder: RunFolder) -> RunSource:
@@ -321,7 +328,8 @@ class RunSource:
 
     def read(self) -> RunStatus:
         """Return the current status. If Redis does not respond, return the previous status with `trouble` set."""
-        folder, self.live_url = self.folder, ""
+        folder = self.folder
+        self.live_url = ""
         local = _read_files(folder, self._read_evaluations()) if folder else {}
         if folder and not self._is_url_given:
             if self._has_ended and folder.is_finished():
@@ -374,9 +382,11 @@ class RunSource:
         # A separate thread writes to Redis, even if the main loop hangs. That loop would mark silent learners as lost.
         loop_age = min((silent_seconds[row.name] for row in learners if row.state == "live"), default=0.0)
         if age > STALE_SECONDS and metrics.state not in OVER:
-            notes, metrics = [STALE.format(rounded_time(age)), *notes], replace(metrics, state="unknown")
+            notes = [STALE.format(rounded_time(age)), *notes]
+            metrics = replace(metrics, state="unknown")
         elif loop_age > HUNG_SECONDS and metrics.state == "running" and stored["run"].get("updated_at"):
-            notes, metrics = [HUNG.format(rounded_time(loop_age)), *notes], replace(metrics, state="unknown")
+            notes = [HUNG.format(rounded_time(loop_age)), *notes]
+            metrics = replace(metrics, state="unknown")
         if not stored["run"] and not (self.folder and self.folder.is_up()):
             notes = [NOT_IN_REDIS.format(self.run), *notes]
         seconds_left = self._seconds_left(metrics)
@@ -400,24 +410,28 @@ class RunSource:
         now = time.time()
         if updated_at != self._updated_at:  # written since the previous reading, which may be hours ago
             self._clock_offset = min(max(self._clock_offset, self._read_at - updated_at), now - updated_at)
-        self._updated_at, self._read_at = updated_at, now
+        self._updated_at = updated_at
+        self._read_at = now
         return now - updated_at - self._clock_offset
 
     def _seconds_left(self, metrics: RunMetrics) -> float | None:
         """Return the time left at the pace of the last RATE_SECONDS, or from the step times at the first reading."""
         if metrics.state not in TRAINING:  # even a resumed run is at step 0, and the jump would distort the pace
             return None
-        now, t = time.monotonic(), metrics.step or 0
+        now = time.monotonic()
+        t = metrics.step or 0
         self._seen.append((now, t))
         while len(self._seen) > 2 and now - self._seen[0][0] > RATE_SECONDS:
             self._seen.popleft()
         began, t_then = self._seen[0]
-        seconds, steps_left = now - began, (metrics.steps_total or 0) - t
+        seconds = now - began
+        steps_left = (metrics.steps_total or 0) - t
         if t <= t_then:
             if metrics.typical_step_seconds and metrics.state == "running":
                 seconds_left = steps_left / (metrics.steps_per_second or 1 / metrics.typical_step_seconds)
                 return None if metrics.blocked else seconds_left
-            t_then, seconds = 0, metrics.seconds or 0.0
+            t_then = 0
+            seconds = metrics.seconds or 0.0
         if t <= t_then or not seconds:
             return None
         return steps_left * seconds / (t - t_then)
@@ -429,7 +443,8 @@ def read_summary(folder: RunFolder) -> RunStatus:
 
 
 def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
-    summary, settings = folder.summary(), folder.setup().settings
+    summary = folder.summary()
+    settings = folder.setup().settings
     state = "finished" if summary.get("state") == "finished" else "stopped"
     return RunStatus(
         metrics=RunMetrics.read({"steps_total": settings.steps, **summary, "state": state, "run": settings.run}),
@@ -445,9 +460,11 @@ def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
 
 def _ended(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     """Return the status of a run without a live `diloco up`, from its summary if current, or its last checkpoint."""
-    status, served = _summarized(folder, local), folder.is_served()
+    status = _summarized(folder, local)
+    served = folder.is_served()
     metrics = _at_last_checkpoint(folder, "running" if served else "stopped")
-    is_stopped, step = status.metrics.state == "stopped", status.metrics.step
+    is_stopped = status.metrics.state == "stopped"
+    step = status.metrics.step
     # A later checkpoint or a greater length means that the run was continued after this summary, and then crashed.
     is_extended = not is_stopped and (status.metrics.steps_total or 0) < folder.setup().settings.steps
     covers_last_checkpoint = step is not None and step >= (metrics.step or 0)
@@ -466,7 +483,8 @@ def _ended(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
 
 def _at_last_checkpoint(folder: RunFolder, state: str) -> RunMetrics:
     """Return the run's metrics as of its last checkpoint. The step is None unless its storage is a local folder."""
-    setup, storage = folder.setup(), Path(folder.storage_location)
+    setup = folder.setup()
+    storage = Path(folder.storage_location)
     return RunMetrics(
         run=setup.settings.run,
         state=state,

@@ -42,7 +42,8 @@ def stop_run(address: str, run: str, key: KeySource | None = None, timeout_secon
         PeerLost: The syncer neither finished nor reported its last rounds for `timeout_seconds`.
     """
     check_bounds("timeout_seconds", timeout_seconds, above=0)
-    places, held = Address.parse_list(address), held_key(key)
+    places = Address.parse_list(address)
+    held = held_key(key)
     if held is not None and not held.can_stop:
         raise SettingError(
             f"the key {key} is not allowed to stop run {run}; use the syncer's key, or one from `diloco keys new "

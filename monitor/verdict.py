@@ -18,15 +18,18 @@ from .read_status import RunStatus
 
 MIN_FALL = 0.01
 """The model counts as learning once its loss has fallen by more than this fraction of the first loss."""
-MIN_RISE, MIN_RISE_OF_FALL = 0.03, 0.02
+MIN_RISE = 0.03
+MIN_RISE_OF_FALL = 0.02
 """The model is reported as worse only if its loss exceeds the lowest loss by more than both MIN_RISE * lowest and
 MIN_RISE_OF_FALL * (first - lowest)."""
-NOISE_FACTOR, RECENT_POINTS = 2.0, 3
+NOISE_FACTOR = 2.0
+RECENT_POINTS = 3
 """A rise in the training loss is ignored as noise up to NOISE_FACTOR times the median change between samples. A jump
 that the moving average does not show yet counts once it has lasted for RECENT_POINTS samples."""
 SWING_FACTOR = 1.5
 """A rise in the training loss is also ignored up to this multiple of the rises from which it usually recovers."""
-EARLY_SHARE, WARM_UP_SHARE = 0.1, 0.25
+EARLY_SHARE = 0.1
+WARM_UP_SHARE = 0.25
 """Fractions of the run's steps. After WARM_UP_SHARE, a loss that has not fallen raises a "not learning" alert. A flat
 validation loss suffices only if it was first measured within EARLY_SHARE, since it may have fallen before."""
 _DIVERGED = "The model has diverged"
@@ -144,7 +147,8 @@ class _Trend(NamedTuple):
 
 
 def _judge_training(points: Sequence[tuple[int, float]], run: str, *, is_late: bool) -> Verdict:
-    name, losses = "training loss", [loss for _, loss in points]
+    name = "training loss"
+    losses = [loss for _, loss in points]
     if len(losses) < 2:
         note = "First measurement" if losses else "No loss reported yet"
         return Verdict("neutral", losses[0] if losses else None, name if losses else "", note)
@@ -175,7 +179,8 @@ def _usual_rise(losses: Sequence[float], means: Sequence[float], levels: Sequenc
     # A spike must not excuse a later divergence. So swings count only up to a little more than the noise, unless they
     # are frequent in both halves of the run.
     halves = sorted(swings[: len(swings) // 2]), sorted(swings[len(swings) // 2 :])
-    frequent, largest = min(half[len(half) * 9 // 10] for half in halves), min(max(swings), 1.5 * noise)
+    frequent = min(half[len(half) * 9 // 10] for half in halves)
+    largest = min(max(swings), 1.5 * noise)
     return max(noise, SWING_FACTOR * max(frequent, largest))
 
 

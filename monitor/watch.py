@@ -82,7 +82,8 @@ class PlainDisplay:
         final_loss = status.val_loss if status.metrics.state in OVER else None
         state = status.metrics.state, bool(status.blocked), final_loss
         if now - self._shown_at >= LINE_SECONDS or state != self._state:
-            self._shown_at, self._state = now, state
+            self._shown_at = now
+            self._state = state
             self.note(line(status))
 
     def note(self, message: str) -> None:
@@ -147,7 +148,8 @@ def _position(status: RunStatus) -> str:
 
 def _starting(status: RunStatus) -> str:
     """Return the status line for a run that has no progress to show, because it is starting or cannot be read."""
-    run, trouble = status.metrics.run, status.trouble
+    run = status.metrics.run
+    trouble = status.trouble
     if trouble:
         return f"{run} has no current status ({trouble})"
     return f"{run} is {printable(status.metrics.start_wait or 'starting')}"
@@ -158,7 +160,8 @@ def line(status: RunStatus) -> str:
     metrics = status.metrics
     if metrics.start_wait or not metrics.steps_total:
         return _starting(status)
-    loss, lost = status.training_loss, sum(row.state == "lost" for row in status.learners)
+    loss = status.training_loss
+    lost = sum(row.state == "lost" for row in status.learners)
     parts = [
         f"{metrics.run} {metrics.state} {_position(status)}",
         f"loss {_number(status.val_loss, '.3f')}{_unit(status)}" if loss is None else f"training loss {loss:.4g}",
@@ -282,7 +285,9 @@ def _learners(status: RunStatus, columns: Sequence[str]) -> Table:
         Column("learner", overflow="fold"), "state", *numbers, box=None, padding=(0, 1, 0, 0), header_style="dim"
     )
     for row in shown_learners(status):
-        state, step, loss = row.state or "", row.step_seconds, row.loss
+        state = row.state or ""
+        step = row.step_seconds
+        loss = row.loss
         cells = (
             _number(row.local_steps or 0, ","),
             rounded_time(step or None),

@@ -25,7 +25,8 @@ from .text_task import files_under
 MAX_CONTENT_BYTES = 256 * 2**20
 MAX_DECOMPRESSED_BYTES = 2**30
 MAX_INDEX_BYTES = MAX_DATA_BYTES - MAX_CONTENT_BYTES
-MAX_FILES, MAX_PATH_BYTES = 10_000, 255
+MAX_FILES = 10_000
+MAX_PATH_BYTES = 255
 _COPY_IT = "omit --share-data, copy the data to each machine, and pass it as --data there"
 
 
@@ -128,11 +129,13 @@ def unpack(archive: memoryview) -> dict[str, memoryview]:
     except (ValueError, TypeError, RecursionError) as error:
         raise Malformed("archive", "its list of files is invalid") from error
     is_valid = all(type(name) is str and type(size) is int and size >= 0 for name, size in sizes.items())
-    offset, files = len(line) + 1, {}
+    offset = len(line) + 1
+    files = {}
     if not is_valid or not 0 < len(sizes) <= MAX_FILES or offset + sum(sizes.values()) != len(archive):
         raise Malformed("archive", "its list of files does not match its contents")
     for name, size in sizes.items():
-        files[name], offset = archive[offset : offset + size], offset + size
+        files[name] = archive[offset : offset + size]
+        offset = offset + size
         if problem := _name_problem(name):
             raise Malformed("archive", problem)
         if any(str(parent) in sizes for parent in PurePosixPath(name).parents):

@@ -26,7 +26,8 @@ from ..common.errors import SettingError
 MAX_ROW_CHARACTERS = 2**26
 """Limits the memory that one row takes. The lines of a text file may be longer."""
 BLOCK_BYTES = 2**20
-BATCH_BYTES, BATCH_ROWS = 2**28, 1_000
+BATCH_BYTES = 2**28
+BATCH_ROWS = 1_000
 """Limits for the rows of a Parquet file that are decoded at once."""
 _FORMATS = {".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json", ".parquet": "parquet", ".csv": "csv", ".tsv": "tsv"}
 _FIRST_BYTES = {
@@ -70,7 +71,8 @@ def read_lines(file: Path, *, split_long: bool = False, newline: str | None = No
         split_long: Whether a very long line is yielded in parts. Otherwise, it is an error.
         newline: As for open().
     """
-    name, number = str(file), 1
+    name = str(file)
+    number = 1
     # Invalid bytes pass as surrogates, so that they are reported with their line.
     with io.TextIOWrapper(_open(file), "utf-8", "surrogateescape", newline) as text:
         while line := text.readline(BLOCK_BYTES if split_long else MAX_ROW_CHARACTERS + 1):
@@ -126,7 +128,8 @@ def _json_lines(file: Path) -> Iterator[tuple[str, Any]]:
 def _json_records(file: Path) -> Iterator[Any]:
     """Yield the items of a JSON array, or consecutive objects. json.load() would hold all of them in memory."""
     # A table that was exported from pandas has NaN for its missing values.
-    decode, number = json.JSONDecoder(strict=False, parse_constant=lambda _: None).raw_decode, 1
+    decode = json.JSONDecoder(strict=False, parse_constant=lambda _: None).raw_decode
+    number = 1
     with io.TextIOWrapper(_open(file), "utf-8-sig") as opened:
         text = opened.read(BLOCK_BYTES).lstrip()
         position, ending = (1, "]") if text.startswith("[") else (0, "")
@@ -135,12 +138,14 @@ def _json_records(file: Path) -> Iterator[Any]:
             try:
                 record, position = decode(text, position)
             except json.JSONDecodeError as error:  # the record may continue in the next block
-                rest, more = text[position:], opened.read(BLOCK_BYTES)
+                rest = text[position:]
+                more = opened.read(BLOCK_BYTES)
                 if not more and rest.strip() == ending:
                     return
                 if not more or len(rest) > MAX_ROW_CHARACTERS:
                     raise invalid_row(f"{file}, row {number}", f"invalid or oversized JSON ({error.msg})") from error
-                text, position = rest + more, 0
+                text = rest + more
+                position = 0
             else:
                 yield record
                 number += 1

@@ -62,7 +62,8 @@ def main(
     torch.set_num_threads(1)
     try:
         heartbeat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
-        task, settings = task_of(heartbeat, data, local), RunSettings.from_map(heartbeat.settings)
+        task = task_of(heartbeat, data, local)
+        settings = RunSettings.from_map(heartbeat.settings)
         if heartbeat.data_hash and heartbeat.data_hash != task.data.sha256:
             raise SettingError(
                 f"run {heartbeat.run} trains on a different dataset than {task.data.source}; pass the run's --data"
@@ -122,8 +123,12 @@ class Evaluator:
         *,
         start_step: int = 0,
     ) -> None:
-        self._folder, self._task, self._model, self._seed = folder, task, model, seed
-        self.parts, self.start_step = task.parts, start_step
+        self._folder = folder
+        self._task = task
+        self._model = model
+        self._seed = seed
+        self.parts = task.parts
+        self.start_step = start_step
         self._path = folder / "evaluations.jsonl"
         with suppress(FileNotFoundError):  # a killed evaluator may have left a partial line
             os.truncate(self._path, self._path.read_bytes().rfind(b"\n") + 1)
@@ -144,7 +149,8 @@ class Evaluator:
         """Load the run's initial weights from the syncer's checkpoint. Return False if it is not on this machine."""
         saved = RunFolder(self._folder).version_zero
         try:
-            state, tensors = json.loads(saved(STATE).read_text()), load_file(saved(TENSORS))
+            state = json.loads(saved(STATE).read_text())
+            tensors = load_file(saved(TENSORS))
         except FileNotFoundError:
             return False
         plan = balanced_plan(Layout.from_wire(state["layout"]), state["P"])

@@ -190,7 +190,8 @@ class HuggingFaceTask(Task):
 
     def _describe(self, source: str, rows: Rows, used: Sequence[Row]) -> DataSet:
         """Return the dataset's size, hash and warnings. Raises SettingError if the rows in `used` are unusable."""
-        tokenizer, length = self.tokenizer, self.settings.sequence_length
+        tokenizer = self.tokenizer
+        length = self.settings.sequence_length
         chats = [row for row in used if row.messages]
         for row in chats:
             if row.needs_template:
@@ -218,11 +219,13 @@ class HuggingFaceTask(Task):
 
         Only the machine that starts the run checks this, because learners that join may have different columns.
         """
-        rows, eval_data = self._rows, self.local.eval_data
+        rows = self._rows
+        eval_data = self.local.eval_data
         if rows.missing_columns:
             raise SettingError(f"{self.path} has no column {min(rows.missing_columns)}; correct --columns, or omit it")
         if eval_data is not None:
-            trained, evaluated = {row.content for row in rows.training}, self._held_out_rows
+            trained = {row.content for row in rows.training}
+            evaluated = self._held_out_rows
             if rows.includes(eval_data) or sum(row.content in trained for row in evaluated) > len(evaluated) / 2:
                 raise SettingError(
                     f"the rows of --eval-data {eval_data} are also in --data {self.path}; use separate files or a "
@@ -231,7 +234,8 @@ class HuggingFaceTask(Task):
 
     def passes(self, steps: int) -> float | None:
         """Estimate the passes over the data in `steps` optimizer steps. None for a stream, whose size is unknown."""
-        rows, length = self._rows.training, self.settings.sequence_length
+        rows = self._rows.training
+        length = self.settings.sequence_length
         sample = rows[:SAMPLED_ROWS]
         chats = sequences((row for row in sample if row.messages), self.tokenizer, length)
         texts = sequences((row for row in sample if not row.messages), self.tokenizer, length)
@@ -289,10 +293,12 @@ class HuggingFaceTask(Task):
 
     def _partial_losses(self, model: nn.Module, batch: Batch, size: int) -> Iterator[Tensor]:
         """Yield the losses of micro-batches, weighted so that they sum to the loss of the whole batch."""
-        device, total = next(model.parameters()).device, int((batch[1] != IGNORED).sum())
+        device = next(model.parameters()).device
+        total = int((batch[1] != IGNORED).sum())
         for first in range(0, len(batch[0]), size):
             inputs, targets, mask = (tensor[first : first + size] for tensor in batch)
-            width, share = int(mask.sum(1).max()), int((targets != IGNORED).sum()) / total
+            width = int(mask.sum(1).max())
+            share = int((targets != IGNORED).sum()) / total
             yield share * self.loss(model, tuple(t[:, :width].contiguous().to(device) for t in (inputs, targets, mask)))
 
     def backward(self, model: nn.Module, batch: Batch) -> Tensor:
@@ -318,7 +324,8 @@ class HuggingFaceTask(Task):
         """Return `prompt` and up to `length` tokens. A pretrained model with a chat template replies to the prompt."""
         import torch
 
-        tokenizer, generating = self.tokenizer, cast("Any", model.eval())
+        tokenizer = self.tokenizer
+        generating = cast("Any", model.eval())
         is_chat = bool(tokenizer.chat_template) and not self.settings.from_scratch
         chat = Row("--prompt", messages=({"role": "user", "content": prompt},))
         text = render(chat, tokenizer, is_prompt=True) if is_chat else prompt or "\n"
@@ -349,7 +356,8 @@ class _Batches(Iterator[Batch]):
     """
 
     def __init__(self, rows: Iterator[Row], tokenizer: Any, length: int, size: int) -> None:
-        self._rows, self._size = enumerate(rows), size
+        self._rows = enumerate(rows)
+        self._size = size
         self._packed: list[int] = []
         self._position: dict[str, Any] = {"row": 0, "packed": [], "sequences": 0}
         self._sequences = sequences(self._read(), tokenizer, length, self._packed)
@@ -384,7 +392,8 @@ def _padded(batch: Iterable[Labeled]) -> Batch:
 
     rows = list(batch)
     inputs = torch.zeros(len(rows), max(len(row.tokens) for row in rows) - 1, dtype=torch.int64, device="cpu")
-    targets, mask = torch.full_like(inputs, IGNORED), torch.zeros_like(inputs)
+    targets = torch.full_like(inputs, IGNORED)
+    mask = torch.zeros_like(inputs)
     for i, (tokens, labels) in enumerate(rows):
         used = slice(len(tokens) - 1)
         inputs[i, used] = inputs.new_tensor(tokens[:-1])

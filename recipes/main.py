@@ -186,7 +186,8 @@ def train(
             return
         saved.save_if_due(session, batches)
         if time.monotonic() - logged_at >= LOG_SECONDS:
-            logged_at, run = time.monotonic(), session.progress
+            logged_at = time.monotonic()
+            run = session.progress
             values = {"loss": round(loss, 3), "lr": float(f"{optimizers[0].param_groups[0]['lr']:.3g}")}
             log.info("training", step=run.step, steps=run.steps, **values, local_steps=session.local_steps)
 

@@ -27,8 +27,11 @@ from typing import Any
 from ..common.config import TaskSettings
 from ..common.errors import DilocoError, MissingLibrary, SettingError, Unavailable
 
-SEQUENCE_LENGTH, BATCH_SEQUENCES = 512, 4
-LORA_LR, FULL_LR, SCRATCH_LR = 2e-4, 2e-5, 3e-4
+SEQUENCE_LENGTH = 512
+BATCH_SEQUENCES = 4
+LORA_LR = 2e-4
+FULL_LR = 2e-5
+SCRATCH_LR = 3e-4
 """Default peak learning rates with --model: for LoRA, full fine-tuning and --from-scratch."""
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*")
 _SMALL_FILES = ["*.json", "*.jinja", "*.txt", "*.model"]

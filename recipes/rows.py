@@ -61,10 +61,12 @@ class Rows:
     """The training and held-out rows of one dataset. The constructor validates the first MEMORY_BYTES of them."""
 
     def __init__(self, path: Path, settings: TaskSettings) -> None:
-        self._path, self._settings = path, settings
+        self._path = path
+        self._settings = settings
         self.head: list[Row] = []
         """The dataset's first MEMORY_BYTES of rows, sorted by their content hash `Row.rank`."""
-        self.size_bytes, self.is_streamed = 0, False
+        self.size_bytes = 0
+        self.is_streamed = False
         self.missing_columns = set(settings.column_names.values())
         """The columns of --columns that no row has had so far."""
         digest = hashlib.sha256()
@@ -225,9 +227,11 @@ def _pieces(file: Path, characters: int) -> Iterator[Row]:
     """Cut a text file into pieces that can be shuffled and held out, at line breaks or spaces where possible."""
     text = ""
     for place, line in read_lines(file, split_long=True):
-        text, start = text + line, 0
+        text = text + line
+        start = 0
         while len(text) - start > characters:
-            middle, limit = start + characters // 2, start + characters
+            middle = start + characters // 2
+            limit = start + characters
             if (line_break := text.rfind("\n", middle, limit)) >= 0:
                 stop = line_break + 1
             elif (space := text.rfind(" ", middle, limit)) > 0:

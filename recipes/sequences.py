@@ -72,7 +72,8 @@ def _turn(row: Row, tokenizer: Any, index: int) -> tuple[list[int], int]:
         text = render(replace(row, messages=row.messages[:index] + reply), tokenizer, is_prompt=not reply)
         return list(tokenizer.encode(text, add_special_tokens=False, verbose=False))
 
-    prompt, tokens = encode(), encode(row.messages[index])
+    prompt = encode()
+    tokens = encode(row.messages[index])
     start = _common_length(prompt, tokens)
     if start < len(prompt):
         # Some templates render a prompt differently once it has a reply, so compare with a different reply.
@@ -97,5 +98,6 @@ def render(row: Row, tokenizer: Any, *, is_prompt: bool = False) -> str:
 
 
 def _encode(text: str, tokenizer: Any, *, ends: bool) -> list[int]:
-    tokens, end = list(tokenizer.encode(text, verbose=False)), tokenizer.eos_token_id
+    tokens = list(tokenizer.encode(text, verbose=False))
+    end = tokenizer.eos_token_id
     return [*tokens, end] if ends and end is not None and tokens[-1:] != [end] else tokens

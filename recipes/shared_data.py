@@ -33,7 +33,8 @@ def data_of_run(config: LearnerConfig, heartbeat: SyncerHeartbeat) -> Path | Non
         Unavailable: The data cannot be stored.
         PeerLost: The download made no progress within the join timeout.
     """
-    run, offer = heartbeat.run, heartbeat.data_offer
+    run = heartbeat.run
+    offer = heartbeat.data_offer
     task = TaskSettings.from_map(heartbeat.task) if heartbeat.task else None
     if offer is None or not can_share(task):
         if heartbeat.needs_data:

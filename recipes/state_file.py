@@ -26,7 +26,9 @@ log = get_logger("learner")
 
 FOLDER = ".learner-state"
 """The subfolder of --dir for learners' state. It is hidden, so that `--data .` does not read it as training data."""
-_STATE, _LOCK, _TENSOR = "state.safetensors", "lock", "__tensor__"
+_STATE = "state.safetensors"
+_LOCK = "lock"
+_TENSOR = "__tensor__"
 
 
 class StateFile:
@@ -130,7 +132,8 @@ def read_state(path: Path) -> dict[str, Any]:
     """Read a state file; tuples become lists. Raises ValueError if it is unreadable or damaged."""
     try:
         with safe_open(path, framework="pt") as file:
-            metadata, keys = file.metadata(), file.keys()
+            metadata = file.metadata()
+            keys = file.keys()
             tensors = {key: file.get_tensor(key).clone() for key in keys}  # a mapping would pin the file's disk space
         is_intact = metadata["checksum"] == _checksum(metadata["state"], tensors)
     except Exception as error:

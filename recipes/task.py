@@ -134,7 +134,8 @@ class Task(ABC):
                 f"--inner-optimizer muon requires PyTorch 2.9 or later, but this machine has {torch.__version__}; "
                 "upgrade PyTorch, or start a run with --inner-optimizer adamw"
             )
-        hidden, groups = set(self.hidden_matrices(model)), list[dict[str, Any]]()
+        hidden = set(self.hidden_matrices(model))
+        groups = list[dict[str, Any]]()
         for group in optimizer.param_groups:
             if matrices := [p for p in group["params"] if p in hidden]:
                 groups.append({"params": matrices, **{k: group[k] for k in ("weight_decay", "share") if k in group}})
@@ -254,9 +255,11 @@ class Task(ABC):
         """Return the mean loss on fixed examples of a held-out part. Leaves the model in evaluation mode."""
         import torch
 
-        length, device = self.settings.sequence_length, next(model.parameters()).device
+        length = self.settings.sequence_length
+        device = next(model.parameters()).device
         held_out = self.held_out(part, max(1, EVALUATED_TOKENS[size] // length), seed)
-        rows, total = max(1, self.pass_tokens // length), 0.0
+        rows = max(1, self.pass_tokens // length)
+        total = 0.0
         model.eval()
         with torch.no_grad():
             for first in range(0, len(held_out[0]), rows):
@@ -269,7 +272,9 @@ class BatchStream(Iterator[Batch]):
     """A task's training batches, with a position that can be saved and restored."""
 
     def __init__(self, task: Task, seed: int, name: str, incarnation: int) -> None:
-        self._task, self._seeds, self._count = task, (seed, name, incarnation), 0
+        self._task = task
+        self._seeds = (seed, name, incarnation)
+        self._count = 0
         self._batches = task.batches(*self._seeds)
 
     def __next__(self) -> Batch:

@@ -51,5 +51,6 @@ def describe(event: Mapping[str, Any]) -> str | None:
 
 def _transfer(event: Mapping[str, Any]) -> str:
     done, total = size(1e6 * event["megabytes"]), size(1e6 * event["megabytes_total"])
-    rate, left = bit_rate(event["mbit_per_second"]), rounded_time(event["seconds_left"])
+    rate = bit_rate(event["mbit_per_second"])
+    left = rounded_time(event["seconds_left"])
     return f"{event['event']}: {done} of {total} at {rate}, {left} left"

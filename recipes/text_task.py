@@ -82,7 +82,8 @@ class TextTask(Task):
         del directory
         if self.path is None:  # the default text differs between machines
             raise SettingError("a run with --epochs needs --data; pass a file or folder, or start a run with --steps")
-        text, length = self.data.train, self.settings.sequence_length
+        text = self.data.train
+        length = self.settings.sequence_length
         starts = np.minimum(np.arange(0, len(text) - 1, length), len(text) - 1 - length)
         return Examples(len(starts), lambda numbers: self._windows_at(text, starts[list(numbers)]))
 

@@ -28,7 +28,8 @@ class ResultWriter:
     """
 
     def __init__(self, config: SyncerConfig, checkpoints: Checkpoints) -> None:
-        self._config, self._checkpoints = config, checkpoints
+        self._config = config
+        self._checkpoints = checkpoints
         self._thread = ThreadPoolExecutor(1, "results")
         self._job: Future[None] | None = None
         self._has_model = False
@@ -56,8 +57,10 @@ class ResultWriter:
         self._thread.shutdown()
 
     def _write(self, model: GlobalModel, summary: dict[str, Any], *, has_storage: bool) -> None:
-        folder, checkpoints = self._config.directory.parent, self._checkpoints
-        model_file, summary_file = folder / "model.safetensors", folder / "summary.json"
+        folder = self._config.directory.parent
+        checkpoints = self._checkpoints
+        model_file = folder / "model.safetensors"
+        summary_file = folder / "summary.json"
         if has_storage:
             with suppress(OSError):
                 checkpoints.log.check()  # a successor may share this folder; do not overwrite its results
@@ -75,7 +78,8 @@ class ResultWriter:
 
 def summarize(core: SyncerCore, transport: Transport, telemetry: Telemetry) -> dict[str, Any]:
     """Return the content of summary.json."""
-    model, rounds = core.store.model, core.rounds
+    model = core.store.model
+    rounds = core.rounds
     state = "finished" if core.is_finished else "stopped"
     return {
         **(core.status.summary(rounds, state, core.end_of_run.missing_work) or {}),

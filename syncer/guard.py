@@ -47,7 +47,8 @@ class Guard:
 
 class _Proxy:
     def __init__(self, target: object, guard: Guard) -> None:
-        self._target, self._guard = target, guard
+        self._target = target
+        self._guard = guard
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._target, name)

@@ -27,11 +27,13 @@ class Listener:
     """
 
     def __init__(self, transport: Transport, log: Any) -> None:
-        self._transport, self._log = transport, log
+        self._transport = transport
+        self._log = log
         self.term = 0
         """The highest term seen in a syncer heartbeat, including a dead syncer's, which the broker repeats."""
         self._recent: deque[tuple[float, Heartbeat]] = deque()
-        self._is_connected, self._changed_at = False, time.monotonic()
+        self._is_connected = False
+        self._changed_at = time.monotonic()
         self._silence = Silence(ABSENT_SECONDS)
 
     @property
@@ -63,7 +65,8 @@ class Listener:
 
     def _note_connection(self, now: float) -> None:
         if self._transport.is_connected != self._is_connected:
-            self._is_connected, self._changed_at = self._transport.is_connected, now
+            self._is_connected = self._transport.is_connected
+            self._changed_at = now
             self._silence.end()
         if not self._is_connected and self._silence.report_due(now - self._changed_at):
             kind, message = self._transport.problem

@@ -93,7 +93,9 @@ class Syncer:
         """With `results_are_saved`, a finished run is served until `stop` is called, since nothing awaits the exit."""
         self._results_are_saved = results_are_saved
         torch.set_num_threads(1)
-        self.config, self.transport, self.telemetry = config, transport, telemetry.guard.wrap(telemetry)
+        self.config = config
+        self.transport = transport
+        self.telemetry = telemetry.guard.wrap(telemetry)
         self._data = DataServer(config.data_archive, config.settings.run) if config.data_archive else None
         self.checkpoints = Checkpoints(open_storage(config.storage_location), config.keep_gb * 1e9)
         self.writer = CheckpointWriter(self.checkpoints)
@@ -128,7 +130,8 @@ class Syncer:
         if not self.startup.take_over():
             self._close_writer()
             return
-        log, is_complete = self.checkpoints.log, False
+        log = self.checkpoints.log
+        is_complete = False
         self._lease = Lease(log, self.config.directory, self.config.lease_seconds, self.telemetry.warn)
         try:
             self._lead(log)
@@ -233,12 +236,14 @@ class Syncer:
 
     def _recover(self, leader: Leader, restored: Restored, log: Log) -> SyncerCore:
         """Replay the log onto a checkpoint, and return a core that continues from the result."""
-        telemetry, settings = self.telemetry, self.config.settings
+        telemetry = self.telemetry
+        settings = self.config.settings
         for warning in restored.warnings:
             telemetry.warn("checkpoint_damaged", message=warning)
         if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and settings.codec_down == "int4":
             load_kernels(restored.state.plan.parameters)
-        store, wal = FragmentStore(restored.state, leader.term), WriteAhead()
+        store = FragmentStore(restored.state, leader.term)
+        wal = WriteAhead()
         resumed = wal.replay(store, restored.bookkeeping, self._read_log(log, wal))
         digests = [store.model.version_digest(p)[:16] for p in range(store.model.plan.P)]
         members = {(name, incarnation) for name, incarnation, *_ in resumed["rounds"]["members"]} if resumed else ()
@@ -268,7 +273,8 @@ class Syncer:
             core.end_of_run.serves_until_stopped = config.keep_serving
 
     def _announce_start(self, leader: Leader, *, resumed: bool, step: int) -> None:
-        config, telemetry = self.config, self.telemetry
+        config = self.config
+        telemetry = self.telemetry
         telemetry.event("syncer_started", term=leader.term, resumed=resumed, step=step)
         for message in (*config.settings.advice(), *(redis_advice(config.redis) if config.redis is not None else ())):
             telemetry.warn("advice", message=message)
@@ -296,7 +302,10 @@ class Syncer:
         self, leader: Leader, store: FragmentStore, wal: WriteAhead, resumed: dict[str, Any] | None = None
     ) -> SyncerCore:
         """Return a core for version 0, or for a recovered model and its `resumed` bookkeeping."""
-        model, plan, task, term = store.model, store.model.plan, self.config.task, leader.term
+        model = store.model
+        plan = store.model.plan
+        task = self.config.task
+        term = leader.term
         if "int4" in (model.settings.codec_up, model.settings.codec_down):
             # Compiling takes seconds and learners are waiting for heartbeats, so use a thread. Merges use torch
             # meanwhile.
@@ -311,7 +320,9 @@ class Syncer:
             task=task.to_map() if task else None,
             data_hash=self.config.data_hash,
         )
-        rounds, now, real = Rounds(model.settings, sizes, term, tape), self.clock.now(), time.monotonic()
+        rounds = Rounds(model.settings, sizes, term, tape)
+        now = self.clock.now()
+        real = time.monotonic()
         core = SyncerCore(leader, rounds, store, now, wal=wal, unix_offset=time.time() - real)
         if resumed is not None:
             core.resume(resumed, now, real)
@@ -487,14 +498,16 @@ class Syncer:
     def _take_merged(self, core: SyncerCore) -> None:
         """Pass the merges that worker threads have finished to the core, and execute the resulting actions."""
         results = self.workers.finished()
-        core.health.spill_problem, core.health.spill_aborted = spill.problem(), self.workers.has_aborted
+        core.health.spill_problem = spill.problem()
+        core.health.spill_aborted = self.workers.has_aborted
         for closed, result, seconds in results:
             core.merged(closed, result, self.clock.now(), seconds)
             self._carry_out(core)
 
     def _take_logged(self, core: SyncerCore, wait_seconds: float = 0.0) -> None:
         """Publish the merges that have become durable. Raises Superseded if another syncer has taken over the log."""
-        number, problem = self._log_writer.result(wait_seconds), self._log_writer.error
+        number = self._log_writer.result(wait_seconds)
+        problem = self._log_writer.error
         if problem and not core.health.storage_problem:
             with self.telemetry.guard.optional("advice"):
                 self.telemetry.warn("log_failed", message=describe_storage_outage(problem))
@@ -543,7 +556,8 @@ class Syncer:
 
     def _save_end(self, core: SyncerCore) -> None:
         """Write the final checkpoint, the model and the summary. Raises SaveFailed if any of them fails."""
-        telemetry, outage = self.telemetry, self._flush_log(core)
+        telemetry = self.telemetry
+        outage = self._flush_log(core)
         if not self.finished:  # announce that no call is open, so that leaving learners stop waiting for receipts
             self.transport.send(core.heartbeat(self.clock.now()), Plane.CONTROL)
         if not outage:
@@ -596,7 +610,8 @@ class SteadyClock:
     def turn(self, *, connected: bool) -> None:
         """Advance the clock. Call once per loop iteration."""
         real = time.monotonic()
-        took, self._turned_at = real - self._turned_at, real
+        took = real - self._turned_at
+        self._turned_at = real
         self._forgiven += took if not connected else took - PAUSE_SECONDS / 2 if took > PAUSE_SECONDS else 0.0
         # Time that `now` has already reported cannot be taken back: the clock would stall for that long.
         self._forgiven = min(self._forgiven, real - self._last)

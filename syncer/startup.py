@@ -47,9 +47,13 @@ class Startup:
         telemetry: Telemetry,
         stopped: Callable[[], bool],
     ) -> None:
-        self.config, self.run_has_finished = config, False
-        self._checkpoints, self._log = checkpoints, checkpoints.log
-        self._listener, self._telemetry, self._stopped = Listener(transport, telemetry.log), telemetry, stopped
+        self.config = config
+        self.run_has_finished = False
+        self._checkpoints = checkpoints
+        self._log = checkpoints.log
+        self._listener = Listener(transport, telemetry.log)
+        self._telemetry = telemetry
+        self._stopped = stopped
         self._watch = LeaseWatch(self._log, config.directory, config.lease_seconds)
         self._warnings = Repeats(WARNING_SECONDS)
 
@@ -58,9 +62,12 @@ class Startup:
 
         Raises SettingError if the log is damaged.
         """
-        watch, is_spare, pause = self._watch, False, 0.0
+        watch = self._watch
+        is_spare = False
+        pause = 0.0
         while not self._stopped():
-            is_connected, pause = self._listener.listen(pause), watch.interval
+            is_connected = self._listener.listen(pause)
+            pause = watch.interval
             if not is_connected:  # if the broker is shared, the leader must get time to resume when it returns
                 watch.restart()
             try:
@@ -99,7 +106,8 @@ class Startup:
 
     def refuse_outdated(self, stored: StoredRun) -> None:
         """Raise SettingError if Redis, another syncer or the learners have progress that the storage lacks."""
-        config, redis = self.config, self._telemetry.registry.stored_versions()
+        config = self.config
+        redis = self._telemetry.registry.stored_versions()
         heartbeats = self._listener.take_heartbeats(0.0)
         if is_served_elsewhere(stored, heartbeats) or objecting_learners(stored, heartbeats):
             # Queued heartbeats may be from processes that have exited, and an honest learner may yet agree.
@@ -125,7 +133,8 @@ class Startup:
 
     def _claim(self) -> bool:
         """Try to become the leader by writing a takeover entry to the log. Return whether that succeeded."""
-        watch, is_seeded = self._watch, self._checkpoints.is_seeded()
+        watch = self._watch
+        is_seeded = self._checkpoints.is_seeded()
         # A restart in the same folder must be quick. Any other start first listens for a run with the same name.
         is_restart = is_seeded and watch.is_local
         if not is_restart and self._listener.connected_seconds < min(LISTEN_SECONDS, self.config.listen_seconds):
@@ -133,7 +142,8 @@ class Startup:
         if not is_seeded:
             self._prepare_init()
         # Learners and Redis ignore lower terms, including those of an earlier run with the same name.
-        known_term, last = max(self._listener.term, self._telemetry.registry.stored_term()), watch.last
+        known_term = max(self._listener.term, self._telemetry.registry.stored_term())
+        last = watch.last
         if (
             self._stopped()
             or watch.poll(time.monotonic()) in (LeaderState.ALIVE, LeaderState.UNKNOWN)
@@ -150,7 +160,8 @@ class Startup:
 
     def _prepare_init(self) -> None:
         """Validate --init. For RUN@STEP, export that model to a file, and use the file as --init."""
-        config, start = self.config, self.config.settings.start_step
+        config = self.config
+        start = self.config.settings.start_step
         if (origin := find_origin(config.init, (config.directory.parent, config.storage))) is not None:
             if origin.step != start:
                 raise SettingError(
@@ -172,7 +183,8 @@ class Startup:
 
     def _reload_length(self) -> None:
         """Reload the run's length and time limit from storage, since they may have changed while this syncer waited."""
-        config, stored = self.config, read_setup(self._log.storage)
+        config = self.config
+        stored = read_setup(self._log.storage)
         if stored and not stored.open_length and (config.open_length or stored.settings.steps > config.settings.steps):
             folder = RunFolder(config.directory.parent)
             folder.write_setup(folder.setup().with_length(stored.settings))
@@ -183,7 +195,8 @@ class Startup:
     def _is_extended(self) -> bool:
         """Whether --steps was raised beyond the length with which the leader has finished."""
         self._reload_length()
-        record, steps = self._watch.record, self.config.settings.steps
+        record = self._watch.record
+        steps = self.config.settings.steps
         if record is None or self.config.open_length or steps <= record.steps:
             return False
         if self._warnings.due(time.monotonic()):

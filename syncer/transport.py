@@ -50,11 +50,13 @@ class Transport:
         self, broker: str, run: str, on_malformed: Callable[[bytes, Malformed], Any], key: KeySource | None = None
     ) -> None:
         """Connect to `broker` and subscribe to the messages of `run`. `key` is needed if the broker requires keys."""
-        address, held = sockets.Address.parse(broker), held_key(key, "syncer")
+        address = sockets.Address.parse(broker)
+        held = held_key(key, "syncer")
         sockets.check_sockets(f"the syncer of run {run}", 4, threads=3, zero_copy=True)
         self.on_malformed = on_malformed
         """Called with the topic of a message that is malformed, and the error."""
-        self._broker, self._key = broker, key
+        self._broker = broker
+        self._key = key
         self._context: zmq.Context[Any] = zmq.Context()
         self._up: dict[Plane, sockets.PublishSocket] = {}
         self._down: dict[Plane, sockets.SubscribeSocket] = {}

@@ -59,7 +59,8 @@ def install_hooks() -> None:
 
 def run_hidden_sitecustomize() -> None:
     """Import the sitecustomize that Python would have found without this one."""
-    folder, this_module = Path(__file__).parent, sys.modules.pop(__name__)
+    folder = Path(__file__).parent
+    this_module = sys.modules.pop(__name__)
     sys.path[:] = [each for each in sys.path if Path(each) != folder]
     try:
         import_module(__name__)

@@ -150,7 +150,8 @@ class KeyRing:
             elif str(grant) != str(before):
                 _warn(str(grant))
             files[name] = stamp, grant
-        self._grants, self._files = grants, files
+        self._grants = grants
+        self._files = files
 
     def _read_grant(self, name: str) -> Grant | SettingError:
         try:

@@ -52,7 +52,8 @@ class BrokerList:
         }
         for downlink in self.downlinks.values():
             downlink.subscribe(heartbeat_topic(run))
-        self.term, self._heard_at = -1, -math.inf
+        self.term = -1
+        self._heard_at = -math.inf
         self._missed = 0
         """Heartbeats received from other brokers since the last one from the leading syncer's broker."""
 
@@ -77,7 +78,8 @@ class BrokerList:
 
     def leader_heartbeats(self, ignores: Callable[[SyncerHeartbeat], bool] = lambda _: False) -> list[SyncerHeartbeat]:
         """Update `leader` and return its new heartbeats, except those that the caller `ignores`. Requires a `run`."""
-        heartbeats, now = [], time.monotonic()
+        heartbeats = []
+        now = time.monotonic()
         for address, heartbeat in sorted(self.heartbeats(), key=lambda each: (-each[1].term, each[0] != self.leader)):
             # Two addresses may be different routes to one broker. After a pause of the syncer, either may deliver
             # first, which is no reason to drop the connections.
@@ -85,7 +87,9 @@ class BrokerList:
             is_usable = address == self.leader or self._missed >= SILENT_HEARTBEATS
             is_from_leader = heartbeat.term > self.term or (heartbeat.term == self.term and is_usable)
             if not ignores(heartbeat) and is_from_leader:
-                self.leader, self.term, self._heard_at = address, heartbeat.term, now
+                self.leader = address
+                self.term = heartbeat.term
+                self._heard_at = now
                 heartbeats.append(heartbeat)
         return heartbeats
 

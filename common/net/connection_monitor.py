@@ -96,7 +96,9 @@ class ConnectionMonitor:
         """Why the last handshake was rejected; None if it was not, or no broker is reachable."""
         self.connected = False
         """Whether the last handshake succeeded and the connection is still open."""
-        self._socket, self._endpoint, self._keyed = socket, endpoint, keyed
+        self._socket = socket
+        self._endpoint = endpoint
+        self._keyed = keyed
         self._aborted = 0
         self._refresh_at = 0.0
         self._reconnect_at: float | None = None
@@ -145,7 +147,8 @@ class ConnectionMonitor:
             if self._aborted >= ABORTED_HANDSHAKES and self._probe is None and self.refusal is None:
                 self._start_probe()
             return
-        self._aborted, self._probe = 0, None
+        self._aborted = 0
+        self._probe = None
         if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_CLOSED):  # CLOSED: no peer at the endpoint
             self.refusal = None
             return
@@ -166,7 +169,8 @@ class ConnectionMonitor:
 
     def _handle_probe_result(self, mechanism: str) -> None:
         """Set `refusal` if the probe shows that only one side uses keys. Proxies and floods abort handshakes too."""
-        self._aborted, self._probe = 0, None
+        self._aborted = 0
+        self._probe = None
         if mechanism == "CURVE" and not self._keyed:
             self.refusal = Refusal.WANTS_KEY
         elif mechanism == "NULL" and self._keyed:
@@ -197,7 +201,8 @@ class HostWatch:
             thread = threading.Thread(target=self._resolve, name="diloco-lookup", daemon=True)
             with contextlib.suppress(RuntimeError):  # the limit of threads: a later call tries again
                 thread.start()
-                self._thread, self._started_at = thread, now
+                self._thread = thread
+                self._started_at = now
 
     def _resolve(self) -> None:
         errors = []
@@ -207,6 +212,7 @@ class HostWatch:
             except (OSError, UnicodeError) as error:
                 errors.append(getattr(error, "strerror", None) or error)
             else:
-                self.family, self.unresolved = family, ""
+                self.family = family
+                self.unresolved = ""
                 return
         self.unresolved = f"host name {self._host} cannot be resolved ({errors[0]}); is it spelled right?"

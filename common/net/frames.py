@@ -25,7 +25,9 @@ try:
 except ImportError:
     from zlib import crc32
 
-LAYOUT_STEP_BYTES, LAYOUT_ROW_BYTES, LAYOUT_BYTES = 2**14, 2**16, 2**25
+LAYOUT_STEP_BYTES = 2**14
+LAYOUT_ROW_BYTES = 2**16
+LAYOUT_BYTES = 2**25
 """A joining learner's list of tensors is decompressed LAYOUT_STEP_BYTES at a time. It is rejected if one entry exceeds
 LAYOUT_ROW_BYTES or the whole exceeds LAYOUT_BYTES, because zlib can inflate a message a thousandfold."""
 MAX_FIELDS = 256
@@ -163,7 +165,9 @@ def _check_chunk(message: Chunked) -> None:
 
 HEADER_BYTES = 8192
 """Upper bound of a header without the fields that grow with the run: fragments, learners, calls."""
-CALL_BYTES, NAMED_IN_CALL_BYTES, NAMED_IN_UPDATE_BYTES = 256, 96, 72
+CALL_BYTES = 256
+NAMED_IN_CALL_BYTES = 96
+NAMED_IN_UPDATE_BYTES = 72
 """Upper bounds of encoded sizes, for computing how many learners fit into a message. A Call takes CALL_BYTES, plus
 NAMED_IN_CALL_BYTES for each learner that it lists. An Update takes NAMED_IN_UPDATE_BYTES for each contributor."""
 ASSIGNMENT_BYTES = 224
@@ -203,7 +207,8 @@ def split(
     [0]
     """
     view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
-    size, count = len(view), chunk_count(len(view), chunk_bytes)
+    size = len(view)
+    count = chunk_count(len(view), chunk_bytes)
     parts = []
     for chunk in range(count) if chunks is None else [c for c in chunks if c < count]:
         part = view[byte_range(chunk, chunk_bytes)]
@@ -226,7 +231,9 @@ def unpack_layout(payload: bytes | memoryview) -> Layout:
 
 def _layout_rows(payload: bytes | memoryview) -> Iterator[object]:
     """Decompress a layout incrementally and yield each tensor's row, so that the caller can stop at an invalid one."""
-    inflate, rest, rows = zlib.decompressobj(), bytes(payload), 0
+    inflate = zlib.decompressobj()
+    rest = bytes(payload)
+    rows = 0
     scan = msgpack.Unpacker(
         raw=False,
         strict_map_key=True,
@@ -248,7 +255,8 @@ def _layout_rows(payload: bytes | memoryview) -> Iterator[object]:
             raise Malformed("layout", f"its names and shapes take more than {LAYOUT_BYTES} bytes")
         for row in scan:
             yield row
-            row_began, rows = scan.tell(), rows + 1
+            row_began = scan.tell()
+            rows = rows + 1
             if rows > MAX_TENSORS:
                 raise Malformed("layout", f"more than {MAX_TENSORS} tensors")
         if fed - row_began > LAYOUT_ROW_BYTES:

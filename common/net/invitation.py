@@ -22,7 +22,8 @@ from ..errors import SettingError
 from ..redaction import KeyText, is_invitation
 
 PREFIX = "dd1_"
-_CHECKSUM_BYTES, _KEY_BYTES = 4, 32
+_CHECKSUM_BYTES = 4
+_KEY_BYTES = 32
 _MAX_CHARACTERS = 4096
 _COPY_AGAIN = "run `diloco invite` on the hub, and copy the whole string"
 

@@ -43,7 +43,8 @@ RECEIPT_CHUNKS = 4096
 """Maximum number of an upload's missing chunks that the syncer can request again in one Receipt."""
 FINGERPRINTED_BATCHES = 32
 """Number of its first batches whose hashes a learner reports, so that the syncer can detect duplicated data."""
-SAMPLED_ROWS, SAMPLED_COLUMNS = 16, 16
+SAMPLED_ROWS = 16
+SAMPLED_COLUMNS = 16
 """The number of rows in a RowSample, and its maximum number of columns."""
 PROBE_BYTES = 2**18
 """Maximum bytes of padding that one Ping can request from the broker to measure bandwidth."""
@@ -240,8 +241,11 @@ def _part(cls: type[Any]) -> Check:
     return check
 
 
-_term, _version, _count = _whole(0), _whole(0), _whole(0)
-_fragment, _incarnation = _whole(0, MAX_FRAGMENTS), _whole(1)
+_term = _whole(0)
+_version = _whole(0)
+_count = _whole(0)
+_fragment = _whole(0, MAX_FRAGMENTS)
+_incarnation = _whole(1)
 _digest = _text(64)
 _seconds = _real(0, MAX_SECONDS)
 _column = _tuple(_text(64), _list(_or_none(_real(-(2**16), 2**16)), SAMPLED_ROWS))

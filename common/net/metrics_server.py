@@ -88,7 +88,8 @@ class MetricsServer:
 
         def is_due() -> bool:
             # A server that scrapes every 10 s has missed its turn 16 s after its last scrape.
-            now, scrapers = time.monotonic(), list(self._scrapers.values())
+            now = time.monotonic()
+            scrapers = list(self._scrapers.values())
             return any(at < began and now < at + 1.5 * interval + 1 for at, interval in scrapers)
 
         if is_due():

@@ -91,10 +91,13 @@ class ProxyForwarder:
     """
 
     def __init__(self, host: str, port: int, proxies: tuple[Proxy, ...]) -> None:
-        self._host, self._port, self._proxies = host, port, proxies
+        self._host = host
+        self._port = port
+        self._proxies = proxies
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"tcp://127.0.0.1:{self._listener.getsockname()[1]}"
-        self.is_needed, self.problem = True, ""
+        self.is_needed = True
+        self.problem = ""
         self._in_use: Proxy | None = None
         self._probe = _start(self._try_direct)
         self._probe.join(_DIRECT_WAIT_SECONDS)

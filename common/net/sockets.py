@@ -150,10 +150,13 @@ def configure(socket: Socket, *, hwm_messages: int, message_bytes: int = MESSAGE
     socket.setsockopt(zmq.MAXMSGSIZE, message_bytes)
 
 
-CONTEXT_FILES, FILES_PER_THREAD, FILES_PER_SOCKET = 3, 2, 4
+CONTEXT_FILES = 3
+FILES_PER_THREAD = 2
+FILES_PER_SOCKET = 4
 """File descriptors that libzmq opens: CONTEXT_FILES per context, FILES_PER_THREAD per I/O thread, and FILES_PER_SOCKET
 per socket with its connection and monitor."""
-PYZMQ_FILES, PYZMQ_THREADS = 7, 3
+PYZMQ_FILES = 7
+PYZMQ_THREADS = 3
 """The file descriptors and the threads that pyzmq adds at the first zero-copy send, to track the payload's memory."""
 
 
@@ -186,7 +189,8 @@ class BrokerConnection:
             socket.setsockopt(zmq.CURVE_PUBLICKEY, key.public.encode())
             socket.setsockopt(zmq.CURVE_SECRETKEY, key.secret.encode())
             socket.setsockopt(zmq.CURVE_SERVERKEY, key.broker.encode())
-        self._direct, forwarder = endpoint, forwarder_for(endpoint.url)
+        self._direct = endpoint
+        forwarder = forwarder_for(endpoint.url)
         self._forwarder = forwarder if forwarder and forwarder.is_needed else None
         if self._forwarder is not None:
             endpoint = replace(endpoint, url=self._forwarder.url)
@@ -201,7 +205,8 @@ class BrokerConnection:
         self._monitor.refresh()
         connected = self._monitor.connected
         if not connected and self._forwarder is not None and not self._forwarder.is_needed:
-            self._forwarder, self._host = None, HostWatch(urlsplit(self._direct.url).hostname or "")
+            self._forwarder = None
+            self._host = HostWatch(urlsplit(self._direct.url).hostname or "")
             self._monitor.reconnect(self._direct)
         self._host.refresh(connected=connected, now=time.monotonic())
         family = self._host.family or self._family
@@ -251,7 +256,9 @@ class SilenceWatch:
     """Reconnects a client's sockets when they have received nothing for RECONNECT_SECONDS."""
 
     def __init__(self) -> None:
-        self._received, self._silent_seconds, self._checked_at = 0, -math.inf, time.monotonic()
+        self._received = 0
+        self._silent_seconds = -math.inf
+        self._checked_at = time.monotonic()
 
     def check(self, connections: Sequence[BrokerConnection]) -> bool:
         """Reconnect if nothing has arrived for too long, and return True if so. Call it often, after receiving."""
@@ -261,7 +268,8 @@ class SilenceWatch:
         self._silent_seconds += min(now - self._checked_at, 1.0)
         self._checked_at = now
         if received != self._received:
-            self._received, self._silent_seconds = received, 0.0
+            self._received = received
+            self._silent_seconds = 0.0
         if self._silent_seconds < RECONNECT_SECONDS:
             return False
         self._silent_seconds = -math.inf  # from here on, libzmq retries by itself
@@ -371,7 +379,8 @@ class SubscribeSocket(BrokerConnection):
         """Messages that did not arrive, counted by gaps in the sequence numbers."""
         self.mismatch = ""
         """An error message if heartbeats of a different protocol arrive instead of valid messages; "" otherwise."""
-        self._url, self._valid_at = endpoint.url, -math.inf
+        self._url = endpoint.url
+        self._valid_at = -math.inf
         self._newest: dict[tuple[str, str, str, int, int], int] = {}
 
     def subscribe(self, prefix: bytes) -> None:
@@ -395,7 +404,8 @@ class SubscribeSocket(BrokerConnection):
                     self._note_mismatch(Version(error.protocol, error.package))
                 self.on_malformed(topic, error)
                 continue
-            self.mismatch, self._valid_at = "", time.monotonic()
+            self.mismatch = ""
+            self._valid_at = time.monotonic()
             if not self._note_sequence(message):
                 self.messages += 1
                 return message

@@ -42,7 +42,8 @@ MAX_WINDOW_BYTES = 64 * CHUNK_BYTES
 """Maximum requested bytes in flight: a quarter of the queues in the broker and in the learner's socket."""
 SLACK = 3.0
 """A request times out after this multiple of its expected transfer time, because updates share the link."""
-FIRST_RATE, SLOWEST_RATE = 300_000, 100_000
+FIRST_RATE = 300_000
+SLOWEST_RATE = 100_000
 """Download rates for computing timeouts, in bytes per second. FIRST_RATE is assumed until a chunk has arrived.
 SLOWEST_RATE is the floor of later estimates, because small chunks measure a path's latency, not its bandwidth."""
 
@@ -52,7 +53,8 @@ class Assembly:
     """Reassembles a payload of known size from chunks in any order. Memory is allocated at the first chunk."""
 
     def __init__(self, size: int, chunk_bytes: int | None = None) -> None:
-        self.size, self._chunk_bytes = size, chunk_bytes
+        self.size = size
+        self._chunk_bytes = chunk_bytes
         self.missing = set(range(chunk_count(size, chunk_bytes)))
         self._payload = memoryview(b"")
 
@@ -243,7 +245,8 @@ class Fetcher:
         """Record that a requested chunk of `size` bytes has arrived."""
         self._fetched_bytes += size
         self._answered_request_at = max(self._answered_request_at, requested_at)
-        self._quiet_since, self._backoff = now, 1.0
+        self._quiet_since = now
+        self._backoff = 1.0
 
     def lost_before(self, oldest_request_at: float, in_flight: int, now: float) -> float:
         """Return the time before which unanswered requests count as lost. Each timeout doubles the next one.

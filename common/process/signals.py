@@ -65,7 +65,8 @@ def on_first_sigterm(callback: Callable[[], object]) -> Callable[[], None]:
     A second SIGTERM, after REPEAT_SECONDS, exits at once. If the signal is ignored or handled outside Python, nothing
     is installed. Returns a function that restores the previous handler.
     """
-    previous, pid = signal.getsignal(signal.SIGTERM), os.getpid()
+    previous = signal.getsignal(signal.SIGTERM)
+    pid = os.getpid()
 
     def uninstall() -> None:
         current = signal.getsignal(signal.SIGTERM)

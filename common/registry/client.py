@@ -105,7 +105,8 @@ def save_and_shut_down(url: str) -> None:
 def explain(url: str, error: Exception) -> DilocoError:
     """Translate a Redis error at `url` into a DilocoError that does not contain the password."""
     # redis-py has no exception types for several of Redis's errors, so their messages are all there is to go by.
-    place, message = redact_url(url), str(error)
+    place = redact_url(url)
+    message = str(error)
     if isinstance(error, redis.AuthenticationError) or re.search(r"\bAUTH\b|NOAUTH|WRONGPASS", message):
         return SettingError(
             f"authentication failed at {place}: {message} Check user and password; "
@@ -232,7 +233,8 @@ def _check_rights(connection: Any, url: str, keys: RedisKeys) -> None:
 
 def _commands(keys: RedisKeys) -> list[tuple[object, ...]]:
     """Return a sample of each Redis command that the syncer uses, for checking permissions."""
-    learner, fragment = keys.learner("a"), keys.fragment(0)
+    learner = keys.learner("a")
+    fragment = keys.fragment(0)
     return [
         ("GET", keys.term),
         ("SETNX", keys.term, 0),

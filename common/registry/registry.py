@@ -45,11 +45,13 @@ class Registry:
     def __init__(self, url: str | None, run: str, log: FilteringBoundLogger) -> None:
         """Start the writer thread, unless `url` is None. Raises SettingError for a malformed URL or run name."""
         self._keys = RedisKeys(run)
-        self._url, self._log = url, log
+        self._url = url
+        self._log = log
         self._lock = threading.Lock()
         self._values: defaultdict[str, dict[str, str]] = defaultdict(dict)
         self._events: deque[dict[str, str]] = deque(maxlen=KEPT_EVENTS)
-        self._event_count, self._last_event_at = 0, 0.0
+        self._event_count = 0
+        self._last_event_at = 0.0
         self._history: deque[tuple[str, float]] = deque(maxlen=HISTORY_RECORDS)
         self._writer: RegistryWriter | None = None
         if url is not None:
@@ -107,7 +109,8 @@ class Registry:
     def _snapshot(self) -> RegistryContent:
         with self._lock:
             values = {key: dict(fields) for key, fields in self._values.items()}
-            events, event_count = tuple(self._events), self._event_count
+            events = tuple(self._events)
+            event_count = self._event_count
             history = tuple(self._history)
         if self._keys.run in values:
             values[self._keys.run]["updated_at"] = f"{time.time():.3f}"

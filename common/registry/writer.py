@@ -76,7 +76,11 @@ class RegistryWriter(threading.Thread):
         super().__init__(name="registry", daemon=True)
         self.connected = False
         """Whether the last write reached Redis."""
-        self._url, self._keys, self._snapshot, self._report, self._log = url, keys, snapshot, report, log
+        self._url = url
+        self._keys = keys
+        self._snapshot = snapshot
+        self._report = report
+        self._log = log
         self._closing = threading.Event()
         self._client: Any = None
         self._written_names: dict[str, frozenset[str]] = {}
@@ -85,7 +89,8 @@ class RegistryWriter(threading.Thread):
         """The hashes of former learners as of the last write, by key; empty unless that write succeeded."""
         self._confirmed_events = 0
         """Number of events known to have reached Redis."""
-        self._sent, self._sent_at = 0, ""
+        self._sent = 0
+        self._sent_at = ""
         """The total number of events (`_sent`) and the newest one's timestamp (`_sent_at`) at the last attempted write.
         If Redis has that timestamp, the write succeeded, even if its reply was lost."""
         self._history_at = 0.0
@@ -97,7 +102,8 @@ class RegistryWriter(threading.Thread):
     def run(self) -> None:
         closing = False
         while not closing:
-            closing, started = self._closing.is_set(), time.thread_time()
+            closing = self._closing.is_set()
+            started = time.thread_time()
             try:
                 vanished, dropped_events = self._write()
             except WatchError:  # nothing was written, or the connection broke, which the next attempt reports
@@ -133,9 +139,11 @@ class RegistryWriter(threading.Thread):
             self._confirmed_events = self._sent
         is_stream_lost = newest_at is None and self._confirmed_events > 0
         snapshot = self._snapshot()
-        waiting, kept = snapshot.event_count - self._confirmed_events, len(snapshot.events)
+        waiting = snapshot.event_count - self._confirmed_events
+        kept = len(snapshot.events)
         events = snapshot.events if is_stream_lost else snapshot.events[max(0, kept - waiting) :]
-        self._sent, self._sent_at = snapshot.event_count, snapshot.events[-1]["at"] if kept else ""
+        self._sent = snapshot.event_count
+        self._sent_at = snapshot.events[-1]["at"] if kept else ""
         history = self._missing_history(snapshot.history)
         former = {key: fields for key, fields in snapshot.values.items() if fields.get("state") in ("left", "lost")}
         skipped = self._up_to_date(former, written)
@@ -145,7 +153,8 @@ class RegistryWriter(threading.Thread):
                 pipe.zadd(self._keys.history, history).zremrangebyrank(self._keys.history, 0, -HISTORY_RECORDS - 1)
             vanished = self._execute(pipe, snapshot.values, events, skipped)
         self._former = former
-        self._confirmed_events, self._history_at = self._sent, max(history.values(), default=self._history_at)
+        self._confirmed_events = self._sent
+        self._history_at = max(history.values(), default=self._history_at)
         if is_stream_lost:
             vanished.insert(0, self._keys.events)
         return vanished, max(0, waiting - kept)
@@ -158,7 +167,8 @@ class RegistryWriter(threading.Thread):
 
     def _missing_history(self, records: tuple[tuple[str, float], ...]) -> dict[str, float]:
         """Return the history records that Redis lacks: the new ones, or all if the last one written has vanished."""
-        key, at = self._keys.history, self._history_at
+        key = self._keys.history
+        at = self._history_at
         found = _read_unless_wrong_type(self._client.zcount, key, at, at) if records else None
         if found is None:  # a key of another program must not fail the whole transaction
             return {}
@@ -213,7 +223,8 @@ class RegistryWriter(threading.Thread):
         for key in {**self._written_names, **values}:
             if key in skipped:
                 continue
-            fields, held = values.get(key, {}), self._written_names.get(key, frozenset())
+            fields = values.get(key, {})
+            held = self._written_names.get(key, frozenset())
             if held - fields.keys():  # a learner was forgotten
                 pipe.delete(key)
                 held = frozenset()
@@ -250,7 +261,8 @@ class RegistryWriter(threading.Thread):
         self.connected = True
         now = time.monotonic()
         if self._lost_since is not None:
-            seconds, self._lost_since = round(now - self._lost_since, 1), None
+            seconds = round(now - self._lost_since, 1)
+            self._lost_since = None
             self._log.info(
                 "registry_back", seconds=seconds, rewritten_keys=len(vanished), dropped_events=dropped_events
             )

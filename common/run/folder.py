@@ -46,7 +46,9 @@ _LOGGED = {"at": int | float, "learner": str, "name": str, "step": int, "value":
 CHECKPOINT = "checkpoint-"
 """Prefix of a checkpoint folder's name, before its numbers."""
 VERSION_ZERO = "version-0"
-TENSORS, STATE, MANIFEST = "tensors.safetensors", "state.json", "manifest.json"
+TENSORS = "tensors.safetensors"
+STATE = "state.json"
+MANIFEST = "manifest.json"
 RUNS = Path("runs")
 """Where runs are created and searched, relative to the working directory."""
 

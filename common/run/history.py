@@ -138,11 +138,15 @@ class HistoryRecorder:
             "logged": logged,
         }
         self._losses.clear()
-        self._run_state, self._sampled_at, self._peak_norm, self._allowance = run.state, at, None, MAX_BETWEEN_SAMPLES
+        self._run_state = run.state
+        self._sampled_at = at
+        self._peak_norm = None
+        self._allowance = MAX_BETWEEN_SAMPLES
         return sample
 
     def _new_logged_values(self, learners: Sequence[LearnerMetrics]) -> dict[str, list[float | None]]:
-        new, shown = {}, newest_logged(learners)
+        new = {}
+        shown = newest_logged(learners)
         for name in self._logged.keys() - shown.keys():  # invented names must not exhaust the memory
             del self._logged[name]
             self._evaluators.pop(name, None)

@@ -10,7 +10,8 @@ from safetensors import SafetensorError, safe_open
 from ..errors import SettingError
 from .folder import Setup
 
-_SETUP, _STEP = "diloco_setup", "diloco_step"
+_SETUP = "diloco_setup"
+_STEP = "diloco_step"
 
 
 def orphan_metadata(setup: Setup, step: int) -> dict[str, str]:
@@ -33,7 +34,8 @@ def read_orphan(path: Path) -> tuple[Setup, int] | None:
     if _SETUP not in metadata:
         return None
     try:
-        content, step = json.loads(metadata[_SETUP]), int(metadata[_STEP])
+        content = json.loads(metadata[_SETUP])
+        step = int(metadata[_STEP])
     except (ValueError, KeyError, RecursionError) as error:
         raise SettingError(f"cannot read the run's settings in {path}: {error}; use another learner's file") from error
     stored = Setup.from_map(content, str(path))

@@ -38,13 +38,16 @@ class EventWriter:
         from tensorboard.compat.proto.event_pb2 import Event  # noqa: PLC0415
         from tensorboard.summary.writer.record_writer import RecordWriter  # noqa: PLC0415
 
-        self._event, self._records, self._folder = Event, RecordWriter, folder
+        self._event = Event
+        self._records = RecordWriter
+        self._folder = folder
         self._file_name = f"events.out.tfevents.{time.time():017.6f}.{os.getpid()}"  # files are read in this order
         self._failures = Repeats(60.0)
 
     def write(self, subfolder: str, step: int, scalars: Mapping[str, float | None]) -> None:
         """Append one event. None is written as NaN."""
-        path, encoded = self._folder / subfolder / self._file_name, io.BytesIO()
+        path = self._folder / subfolder / self._file_name
+        encoded = io.BytesIO()
         event = self._event(wall_time=time.time(), step=step)
         for tag, value in scalars.items():
             event.summary.value.add(tag=tag, simple_value=math.nan if value is None else value)

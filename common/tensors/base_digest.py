@@ -13,7 +13,8 @@ from ..errors import Malformed
 
 HASH_BYTES = 6
 """Length of each hash: enough to detect mistakes, and small enough for a Hello. It is no defense against lying."""
-BF16_ERROR, F16_SUBNORMAL_ERROR = 2**-7, 2**-24
+BF16_ERROR = 2**-7
+F16_SUBNORMAL_ERROR = 2**-24
 """Tolerances for comparing the RMS of two differently rounded copies of a tensor. BF16_ERROR is relative: twice the
 rounding error of bf16. F16_SUBNORMAL_ERROR is absolute: twice that of an f16 subnormal."""
 

@@ -50,7 +50,8 @@ BAND = 16 * SLAB
 DEVICE_SLAB = 2**26
 """Elements per operation on an accelerator, instead of SLAB and BAND. It only limits the size of temporaries."""
 
-_SMALLEST_BITS, _LIMIT_BITS = 0x0D80, 0x7B80
+_SMALLEST_BITS = 0x0D80
+_LIMIT_BITS = 0x7B80
 """SMALLEST_SCALE and SCALE_LIMIT as bf16; the bit patterns of positive numbers are ordered like the numbers."""
 
 _ROUNDER = 1.5 * 2.0**23
@@ -218,7 +219,9 @@ class Codec(ABC):
 class F32(Codec):
     """Lossless codec. It sends the f32 values instead of their differences, so that the syncer can subtract in f64."""
 
-    name, needs_anchor, block_bytes = "f32", True, (4 * ALIGN,)
+    name = "f32"
+    needs_anchor = True
+    block_bytes = (4 * ALIGN,)
 
     def most_bytes(self, length: int) -> int:
         return 4 * length
@@ -248,7 +251,8 @@ class F32(Codec):
 class BF16(Codec):
     """Sends differences, each rounded to the nearest bf16."""
 
-    name, block_bytes = "bf16", (2 * ALIGN,)
+    name = "bf16"
+    block_bytes = (2 * ALIGN,)
 
     def most_bytes(self, length: int) -> int:
         return 2 * length
@@ -272,7 +276,9 @@ class BlockQuantized(Codec):
     """Sends differences as codes from -levels to levels, with one scale per block of ALIGN elements."""
 
     def __init__(self, name: str, levels: int) -> None:
-        self.name, self.levels, self.block_bytes = name, levels, (2, ALIGN)
+        self.name = name
+        self.levels = levels
+        self.block_bytes = (2, ALIGN)
         self._packed = levels < 8
         """Whether each byte holds two codes."""
 
@@ -367,7 +373,8 @@ class Int4(BlockQuantized):
 
     def _sections(self, payload: Tensor, blocks: int) -> list[Tensor]:
         """Split a payload into per-block scales and codes, unpacked to a byte each, since two blocks share bytes."""
-        packed, codes = payload[2 * blocks :], new_vector(blocks * ALIGN, torch.uint8)
+        packed = payload[2 * blocks :]
+        codes = new_vector(blocks * ALIGN, torch.uint8)
         torch.bitwise_and(packed, 15, out=codes[: len(packed)])
         np.right_shift(packed[: len(codes) - len(packed)].numpy(), 4, out=codes[len(packed) :].numpy())
         return [payload[: 2 * blocks].view(blocks, 2), codes.view(blocks, ALIGN)]

@@ -166,7 +166,8 @@ def synchronize(devices: Iterable[torch.device]) -> None:
 @contextmanager
 def _use_stream(stream: torch.Stream) -> Iterator[None]:
     """Make `stream` the current one inside the block, like `with stream`, which PyTorch 2.6 lacks."""
-    replaced, current = torch.accelerator.current_stream(stream.device), torch.accelerator.current_stream()
+    replaced = torch.accelerator.current_stream(stream.device)
+    current = torch.accelerator.current_stream()
     torch.accelerator.set_stream(stream)
     try:
         yield
@@ -209,7 +210,8 @@ class HostThrottle:
     wait takes 92 ms. Once the device finishes during a wait, the share drops by 0.25 and starts to grow again.
     """
 
-    GROWTH, BACKOFF = 0.02, 0.25
+    GROWTH = 0.02
+    BACKOFF = 0.25
     """The host waits for a share of the device's step time. That share rises by GROWTH per step, and falls by BACKOFF
     when the device has finished first and was left idle (1 step in 13)."""
     POLL_SECONDS = 0.0005
@@ -229,7 +231,8 @@ class HostThrottle:
             previous, self._latest = self._latest, record_events(self._devices)
             wait_for(previous)
             now = time.monotonic()
-            step_seconds, self._began_at = now - self._began_at, now
+            step_seconds = now - self._began_at
+            self._began_at = now
             if not is_done(self._latest):  # otherwise the host is the bottleneck, and has no lead
                 self._wait_for_latest(until=now + self._share * step_seconds)
 

@@ -57,7 +57,9 @@ def base_digest(tensor: Tensor) -> BaseDigest:
     if not values.is_floating_point() or values.itemsize == 1 or not len(values):
         return BaseDigest(blake3(bytes_of(values) if len(values) else b"").hexdigest(HASH_BYTES))
     hashes = {dtype: blake3() for dtype in (torch.bfloat16, torch.float16, torch.float32)}
-    lossless, signs, squares = list(hashes), blake3(), 0.0
+    lossless = list(hashes)
+    signs = blake3()
+    squares = 0.0
     for chunk in values.split(CHUNK_ELEMENTS):  # type: ignore[no-untyped-call]
         wide = chunk.float()
         for dtype in (torch.bfloat16, torch.float16):

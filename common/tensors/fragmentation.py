@@ -44,7 +44,8 @@ def balanced_plan(layout: Layout, fragments: int) -> Plan:
     Raises SettingError unless there are between one and as many fragments as trainable tensors, plus one for any
     averaged buffers.
     """
-    tensors, more = len(layout.trainable), _buffer_fragments(layout)
+    tensors = len(layout.trainable)
+    more = _buffer_fragments(layout)
     if not 1 <= fragments - more <= tensors:
         raise SettingError(
             f"{fragments} fragments cannot be cut from {tensors} trainable "
@@ -86,7 +87,8 @@ def cut_plan(layout: Layout, fragments: int) -> Plan:
     sizes = [(0, p) for p in range(fragments)]
     for i in sorted(range(len(tensors)), key=lambda i: (tensors[i].merge == "mean", -tensors[i].blocks, i)):
         rows, *row = tensors[i].shape or (1,)
-        columns, start = math.prod(row), 0
+        columns = math.prod(row)
+        start = 0
         least = ALIGN // math.gcd(ALIGN, columns) if tensors[i].merge == "mean" else rows
         while start < rows:
             size, p = sizes[0]  # while rows are left for it, the shortest fragment is below the mean
@@ -104,7 +106,8 @@ def _lay_out(layout: Layout, parts: Sequence[Sequence[_Part]]) -> Plan:
         members.append([(tensor, None) for tensor in layout.averaged])
     fragments = []
     for p, tensors in enumerate(members):
-        spans, offset = [], 0
+        spans = []
+        offset = 0
         for tensor, rows in tensors:
             spans.append(TensorSpan(tensor=tensor, offset=offset, rows=rows))
             offset += math.ceil(spans[-1].numel / ALIGN) * ALIGN

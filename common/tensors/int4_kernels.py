@@ -23,10 +23,13 @@ from ..errors import Malformed
 
 BLOCK = 128
 LEVELS = 7
-SMALLEST, LIMIT = np.float32(2.0**-100), np.float32(2.0**120)
-SMALLEST_BITS, LIMIT_BITS = 0x0D80, 0x7B80
+SMALLEST = np.float32(2.0**-100)
+LIMIT = np.float32(2.0**120)
+SMALLEST_BITS = 0x0D80
+LIMIT_BITS = 0x7B80
 ROUNDER = np.float32(1.5 * 2.0**23)
-MAGNITUDE, INFINITY = np.int32(0x7FFFFFFF), np.int32(0x7F800000)
+MAGNITUDE = np.int32(0x7FFFFFFF)
+INFINITY = np.int32(0x7F800000)
 
 FINE, NOT_FINITE, BAD_SCALE, BAD_CODE = range(4)
 
@@ -100,10 +103,12 @@ def _quantize(start, end, block, scales, values, bits):
     if not exact < LIMIT:
         return NOT_FINITE
     if exact < SMALLEST:
-        scales[block], inverse = 0, np.float32(0)
+        scales[block] = 0
+        inverse = np.float32(0)
     else:
         number = np.int32(exact.view(np.int32) + np.int32(0xFFFF)) >> 16
-        scales[block], inverse = np.uint16(number), np.float32(1 / np.float64(_float(number)))
+        scales[block] = np.uint16(number)
+        inverse = np.float32(1 / np.float64(_float(number)))
     for i in range(BLOCK):
         values[i] = values[i] * inverse + ROUNDER
     return FINE
@@ -152,7 +157,8 @@ def encode(start, end, payload):
     low, high = np.zeros(BLOCK, np.float32), np.zeros(BLOCK, np.float32)
     low_bits, high_bits = low.view(np.int32), high.view(np.int32)
     for first in range(middle):
-        result, second = _quantize(_part(start, first), _part(end, first), first, scales, low, low_bits), first + middle
+        result = _quantize(_part(start, first), _part(end, first), first, scales, low, low_bits)
+        second = first + middle
         if second < blocks:
             result |= _quantize(_part(start, second), _part(end, second), second, scales, high, high_bits)
         else:
@@ -175,7 +181,10 @@ def _advance(delta, old_velocity, momentum, velocity):
 @helper
 def _step(block, public, residual, delta, lr, scales, values, target, new, tops):
     """Apply and quantize the outer step for one block of `nesterov_step`. `values` receives its codes plus ROUNDER."""
-    a, e, d, out = _part(public, block), _part(residual, block), _part(delta, block), _part(new, block)
+    a = _part(public, block)
+    e = _part(residual, block)
+    d = _part(delta, block)
+    out = _part(new, block)
     for i in range(BLOCK):
         target[i] = a[i] + e[i] - d[i] * lr
     if _quantize(a, target, block, scales, values, values.view(np.int32)) != FINE:
@@ -201,7 +210,9 @@ def nesterov_step(public, residual, delta, old_velocity, lr, momentum, velocity,
     blocks = len(public) // BLOCK
     middle = (blocks + 1) // 2
     scales, codes = payload[: 2 * blocks].view(np.uint16), payload[2 * blocks :]
-    low, high, target = np.zeros(BLOCK, np.float32), np.zeros(BLOCK, np.float32), np.empty(BLOCK, np.float32)
+    low = np.zeros(BLOCK, np.float32)
+    high = np.zeros(BLOCK, np.float32)
+    target = np.empty(BLOCK, np.float32)
     for first in range(begin, end):
         second = first + middle
         if len(velocity):
@@ -227,14 +238,19 @@ def decode(payload, start, out):
     blocks = len(out) // BLOCK
     middle = (blocks + 1) // 2
     scales, codes = payload[: 2 * blocks].view(np.uint16), payload[2 * blocks :]
-    bits, unpacked = out.view(np.int32), np.empty(BLOCK, np.int8)
-    lowest, top, zeros = np.int8(0), np.int32(0), np.zeros(BLOCK, np.float32)
+    bits = out.view(np.int32)
+    unpacked = np.empty(BLOCK, np.int8)
+    lowest = np.int8(0)
+    top = np.int32(0)
+    zeros = np.zeros(BLOCK, np.float32)
     for block in range(blocks):
         scale = _scale(scales[block])
         if scale < 0:
             return BAD_SCALE
         _unpack(codes, block, middle, unpacked)
-        before, after, magnitudes = zeros, _part(out, block), _part(bits, block)
+        before = zeros
+        after = _part(out, block)
+        magnitudes = _part(bits, block)
         if len(start):
             before = _part(start, block)
         for i in range(BLOCK):
@@ -262,7 +278,9 @@ def inner_products(addresses, blocks, bounds, out):
     """
     count = len(addresses)
     middle = (blocks + 1) // 2
-    unpacked, codes, scales = np.empty(BLOCK, np.int8), np.empty((count, BLOCK), np.int16), np.empty(count)
+    unpacked = np.empty(BLOCK, np.int8)
+    codes = np.empty((count, BLOCK), np.int16)
+    scales = np.empty(count)
     lowest = np.int8(0)
     for tensor in range(len(bounds) - 1):
         for block in range(bounds[tensor], bounds[tensor + 1]):
@@ -276,7 +294,9 @@ def inner_products(addresses, blocks, bounds, out):
                     lowest = min(lowest, unpacked[k])
                     codes[i, k] = unpacked[k]
                 for j in range(i + 1):
-                    total, first, second = np.int32(0), codes[i], codes[j]
+                    total = np.int32(0)
+                    first = codes[i]
+                    second = codes[j]
                     for k in range(BLOCK):  # numba would multiply in int64
                         total = np.int32(total + np.int32(np.int32(first[k]) * np.int32(second[k])))
                     out[tensor, i, j] += scales[i] * scales[j] * total
@@ -289,16 +309,19 @@ def inner_products(addresses, blocks, bounds, out):
 @kernel("void(i8[::1], i8[::1], f8[:, ::1], f4[::1])")
 def combine(addresses, bounds, factors, out):
     """Write the weighted sum of the M int4 payloads at `addresses` to `out`. `factors` has the shape [tensors, M]."""
-    count, blocks = len(addresses), len(out) // BLOCK
+    count = len(addresses)
+    blocks = len(out) // BLOCK
     middle = (blocks + 1) // 2
-    unpacked, total = np.empty(BLOCK, np.int8), np.empty(BLOCK)
+    unpacked = np.empty(BLOCK, np.int8)
+    total = np.empty(BLOCK)
     for tensor in range(len(bounds) - 1):
         for block in range(bounds[tensor], bounds[tensor + 1]):
             merged = _part(out, block)  # indexed from 0, or LLVM makes no vector code
             total[:] = -0.0  # changes no value that is added, not even -0.0
             for i in range(count):
                 numbers, packed = _payload_at(addresses[i], blocks)
-                scale, factor = _scale(numbers[block]), factors[tensor, i]
+                scale = _scale(numbers[block])
+                factor = factors[tensor, i]
                 _unpack(packed, block, middle, unpacked)
                 for k in range(BLOCK):
                     total[k] += np.float64(np.float32(unpacked[k]) * scale) * factor

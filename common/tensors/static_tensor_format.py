@@ -15,7 +15,8 @@ def static_tensors(layout: Layout, static: bytes | memoryview) -> Iterator[tuple
     """Deserialize the frozen parameters and constant buffers in `static`, yielding each one's name and a copy."""
     offset = 0
     for spec in layout.static:
-        values, dtype = bytearray(static[offset : offset + spec.bytes]), DTYPE_OF[spec.dtype]
+        values = bytearray(static[offset : offset + spec.bytes])
+        dtype = DTYPE_OF[spec.dtype]
         flat = torch.frombuffer(values, dtype=dtype) if values else torch.empty(0, dtype=dtype, device="cpu")
         yield spec.name, flat.view(spec.shape)
         offset += spec.bytes

@@ -37,7 +37,8 @@ class LoadedWeights:
             for tensor in entry.objects
             if entry.kind == "trainable" and not is_wrapper(own_part(tensor))
         }
-        constants, biases = [], []
+        constants = []
+        biases = []
         for path, module in model.named_modules():
             own = dict(module.named_parameters(recurse=False))
             entry = trainable.get(id(own.get("bias", own.get("weight"))))

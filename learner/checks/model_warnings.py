@@ -22,7 +22,8 @@ class ModelWarnings:
 
     def __init__(self, learner: str, pending: PendingMetrics) -> None:
         self.rewordings: Mapping[str, str] = {}
-        self._learner, self._pending = learner, pending
+        self._learner = learner
+        self._pending = pending
         self._messages: dict[str, str] = {}
 
     def warn(self, event: str, message: str, **fields: object) -> None:

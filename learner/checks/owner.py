@@ -17,7 +17,9 @@ class Owner:
 
     def __init__(self, what: str) -> None:
         """`what` names the session or observer in error messages."""
-        self._what, self._pid, self._thread = what, os.getpid(), threading.current_thread()
+        self._what = what
+        self._pid = os.getpid()
+        self._thread = threading.current_thread()
 
     @property
     def here(self) -> bool:

@@ -32,7 +32,8 @@ log = get_logger("learner")
 
 MAX_ELEMENTS = 2**14
 """Approximate limit on the elements of an array that count toward its fingerprint."""
-PREAMBLE_TOKENS, MIN_TOKENS = 64, 16
+PREAMBLE_TOKENS = 64
+MIN_TOKENS = 16
 """A fingerprint omits the first PREAMBLE_TOKENS of a sequence, but always covers its last MIN_TOKENS."""
 _PATH = re.compile(r"(/|~/|\.+/|[A-Za-z]:\\).*|.*[/\\].*\.\w{1,5}")
 """One line that starts or ends like a path, which may contain spaces."""

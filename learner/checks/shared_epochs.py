@@ -38,7 +38,8 @@ class SharingCheck:
     def __init__(self, learner: str, warnings: ModelWarnings, *, is_first_rank: bool) -> None:
         self.uses_sampler = False
         self.rate_set_at = 0
-        self._learner, self._warnings = learner, warnings
+        self._learner = learner
+        self._warnings = warnings
         self._checks_count = self._checks_script = is_first_rank
 
     def check(self, rows: RowQueue, steps: int) -> None:

@@ -18,14 +18,16 @@ from .model_warnings import ModelWarnings
 
 MAX_ELEMENTS = 2**16
 """Buffers with more elements, such as masks and codebooks, are not checked for differences from the run's values."""
-TOLERANCE, TOLERANCE_ON_SHARED_DATA = 0.1, 0.5
+TOLERANCE = 0.1
+TOLERANCE_ON_SHARED_DATA = 0.5
 """Warn if a buffer of this learner differs from the run's by more than this fraction of its magnitude.
 
 TOLERANCE applies to private data. On shared data the limit is higher, because differences are mostly seed noise.
 """
 NEGLIGIBLE = 0.1
 """Lower limit of the denominator in the relative difference of two buffers. Values near zero differ by chance."""
-WIDE_SHIFT, SHIFTED_MERGES = 0.25, 3
+WIDE_SHIFT = 0.25
+SHIFTED_MERGES = 3
 """Warn if batch norm statistics are WIDE_SHIFT standard deviations from the run's in SHIFTED_MERGES merges in a row."""
 _DIFFER = (
     "buffers differ widely between this site and the others ({names}), but the run gives all sites the same values, "
@@ -45,7 +47,9 @@ class SiteBufferCheck:
     def __init__(
         self, who: Who, local_model: LocalModel, joined: Joined, warnings: ModelWarnings, *, shared_data: bool
     ) -> None:
-        self._who, self._local_model, self._warnings = who, local_model, warnings
+        self._who = who
+        self._local_model = local_model
+        self._warnings = warnings
         self._local = [pattern for pattern in joined.plan.layout.provenance.local.split(", ") if pattern]
         self._checks_merges = not shared_data or bool(self._local)
         self._tolerance = TOLERANCE_ON_SHARED_DATA if shared_data else TOLERANCE
@@ -66,7 +70,8 @@ class SiteBufferCheck:
     def before_adoption(self, arrivals: Sequence[Arrival]) -> None:
         """Before the merged fragments in `arrivals` are loaded, warn if local buffers differ widely from theirs."""
         for arrival in arrivals if self._checks_merges else ():
-            fragment, public = self._local_model.plan.fragments[arrival.fragment], arrival.public
+            fragment = self._local_model.plan.fragments[arrival.fragment]
+            public = arrival.public
             if fragment.is_averaged and len(public.contributors) > 1 and public.part_of(self._who) is not None:
                 names = [span.tensor.name for span in fragment.spans]
                 own = dict(zip(names, map(_on_host, self._local_model.sources(fragment)), strict=True))

@@ -75,10 +75,13 @@ class StepChecks:
                 and self.optimizers.watches
             ]
         )
-        self._learner, self._trained, self._adoption = learner, trained, adoption
+        self._learner = learner
+        self._trained = trained
+        self._adoption = adoption
         self._in_mesh = in_mesh()
         self._model = ModelCheck(local_model.model, entries)
-        self._static, self._stepped = StaticTensorWatch(local_model), 0
+        self._static = StaticTensorWatch(local_model)
+        self._stepped = 0
         self._checked_at = now
         self._rates = LearningRateCheck() if in_mid_run and self.optimizers.watches else None
         self._warned: set[str] = set()
@@ -139,7 +142,8 @@ class StepChecks:
 
     def _check(self, adoption: AdoptionCheck) -> None:
         """Raise SettingError if the optimizer has reverted the run's weights, or no longer updates a parameter."""
-        verdict, optimizers = adoption.stepped(), self.optimizers.all
+        verdict = adoption.stepped()
+        optimizers = self.optimizers.all
         dropped = [entry.name for entry in unstepped(self._trained, optimizers) if entry.tensor.requires_grad]
         if optimizers and dropped:
             raise SettingError(_NOT_KEPT.format(self._learner, f"the optimizer no longer steps {dropped[0]}"))

@@ -32,7 +32,8 @@ UNSTEPPED_CALLS = 8
 """Warn if this many of WINDOW_CALLS calls of session.step() come without an optimizer step."""
 EMPTY_STEPS = 8
 """Consecutive steps with zero tokens that cause a warning."""
-SAMPLED_TENSORS, SAMPLED_ELEMENTS = 8, 16
+SAMPLED_TENSORS = 8
+SAMPLED_ELEMENTS = 16
 _version = attrgetter("_version")
 
 
@@ -101,7 +102,8 @@ class StepCounter:
 
     def begin_call(self, tokens: int, *, stepped: bool) -> int | None:
         """Record a session.step() call. Return the completed optimizer step's tokens, or None if there was no step."""
-        written, self._written = self._was_written(), False
+        written = self._was_written()
+        self._written = False
         self._writes = None if stepped else 0
         is_seen = stepped or written
         self._since_seen = 0 if is_seen else self._since_seen + 1

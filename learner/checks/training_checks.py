@@ -199,7 +199,8 @@ class LowPrecisionCheck:
             self._suspects = []
         if not still:
             return ""
-        first, dtype = still[0], str(still[0].tensor.dtype).removeprefix("torch.")
+        first = still[0]
+        dtype = str(still[0].tensor.dtype).removeprefix("torch.")
         return (
             f"{len(still)} of {self._total} 16-bit parameters, starting with {first.name} ({dtype}), have not changed "
             f"in {self.STEPS} steps despite non-zero gradients: the updates are below the resolution of {dtype}; load "

@@ -64,8 +64,10 @@ class ShardBlocks:
         """Marks this rank's elements in the held blocks, one bit each. None if they fill those blocks."""
         for hole in holes(fragment, is_held):
             hole.fill_(True)  # padding belongs to the rank that holds the rest of its block
-        is_complete, is_source = torch.from_numpy(rows.all(1))[held], is_source[held]
-        self._is_exclusive, self._is_shared = is_source & is_complete, is_source & ~is_complete
+        is_complete = torch.from_numpy(rows.all(1))[held]
+        is_source = is_source[held]
+        self._is_exclusive = is_source & is_complete
+        self._is_shared = is_source & ~is_complete
         self.indices = BlockIndices(held, held[self._is_exclusive], held[self._is_shared])
 
     def encode(self, codec: Codec, anchor: Tensor, theta: Tensor) -> EncodedShard:

@@ -42,7 +42,8 @@ class Mesh:
 
     def __init__(self, group: torch.distributed.ProcessGroup, timeout_seconds: float) -> None:
         """Connect the ranks of `group`. Raises PeerLost unless all of them call this within `timeout_seconds`."""
-        self.rank, self._leader = group.rank(), torch.distributed.get_global_rank(group, 0)
+        self.rank = group.rank()
+        self._leader = torch.distributed.get_global_rank(group, 0)
         self._group = group
         self._training, self._background = rendezvous(group, timeout_seconds)
 
@@ -79,7 +80,8 @@ class Mesh:
                 raise SettingError("a multi-process learner keeps its public model in host memory; omit public_device")
             # Validate the options here, so that all ranks learn of an invalid one before rank 0 joins.
             config = LearnerConfig(broker=address, run=run, name=name or "learner", **(more | {"tape": None}))
-            layout, shards = layout_to_send(entries), shards_of(entries, self._leader)
+            layout = layout_to_send(entries)
+            shards = shards_of(entries, self._leader)
         except DilocoError as error:
             raise self.refuse(error) from None
         same = {"address": address, "run": run, "name": name or "", "data_hash": data_hash}
@@ -197,7 +199,8 @@ class Mesh:
 
 def _difference(reports: Sequence[Mapping[str, Any]]) -> SettingError | None:
     """Return an error for the first mismatch between ranks, or if their shards do not cover the model."""
-    first, layout = reports[0], unpack_layout(reports[0]["layout"])
+    first = reports[0]
+    layout = unpack_layout(reports[0]["layout"])
     for rank, report in enumerate(reports):
         for argument, value in report["same"].items():
             if value != first["same"][argument]:

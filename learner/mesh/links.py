@@ -46,7 +46,8 @@ class RankZeroLink(Link):
         initial_model: InitialModelOf | None,
     ) -> None:
         """`training` has the streams to the other ranks' training threads."""
-        self._training, self._others = training, others
+        self._training = training
+        self._others = others
         super().__init__(config, me, initial_model)
 
     def new_core(self, initial_model: InitialModelOf | None) -> tuple[Mailbox, LearnerCore]:
@@ -121,7 +122,8 @@ class ShardedModelCopy(PublicModel):
 
     def decode(self, held: PublicFragment, update: Update, payload: memoryview) -> Tensor:
         fragment = self.plan.fragments[update.fragment]
-        others, codec = self._core.others, CODECS[update.codec]
+        others = self._core.others
+        codec = CODECS[update.codec]
         if others.is_sharded(fragment) and not codec.block_bytes:
             whole = others.held(fragment, held.digest, held.vector)
             return self.hold(fragment, super().decode(replace(held, vector=whole), update, payload), update.digest)

@@ -175,7 +175,8 @@ class RankZeroLockstep(MeshLockstep):
         return boundary
 
     def _receive_reports(self, timeout_seconds: float) -> list[Report]:
-        reports, since = [], time.monotonic()
+        reports = []
+        since = time.monotonic()
         try:
             for rank, other in enumerate(self._streams, 1):
                 self._mailbox.note_awaited_rank(rank, since)

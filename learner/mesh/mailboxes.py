@@ -69,7 +69,8 @@ class OtherRankMailbox(Mailbox):
     def __init__(self, part: Callable[[int, str], Tensor], sends: Callable[[int], bool]) -> None:
         """`part(fragment, digest)` returns this rank's shard, and `sends(fragment)` whether rank 0 needs it."""
         super().__init__()
-        self._part, self._sends = part, sends
+        self._part = part
+        self._sends = sends
 
     # --- for the background thread -----------------------------------------------------------------------------------
     def wait_capture(self, term: int, round_id: int, attempt: int) -> Capture:

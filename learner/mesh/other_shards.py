@@ -36,7 +36,9 @@ class OtherShards:
 
     def __init__(self, streams: Sequence[Stream], shards: Sequence[Shards]) -> None:
         """`shards` has every rank's shards, in rank order."""
-        self._streams, self._own, self._others = streams, shards[0], shards[1:]
+        self._streams = streams
+        self._own = shards[0]
+        self._others = shards[1:]
         self._blocks: dict[int, tuple[ShardBlocks, list[BlockIndices]]] = {}
         """For each sharded fragment: this rank's blocks, and the indices of every rank's."""
         self.note_refusal: Callable[[str], None] = lambda _: None
@@ -75,7 +77,8 @@ class OtherShards:
         own, indices = self._blocks_of(fragment)
         call = capture.call
         self._send_to_all("encode", fragment.index, codec.name, call.term, call.round_id, call.attempt)
-        parts, errors = [], list[Malformed]()
+        parts = []
+        errors = list[Malformed]()
         try:
             parts.append(own.encode(codec, capture.anchor, capture.theta))
         except Malformed as error:
@@ -208,7 +211,10 @@ class ShardedInitialModel:
 
     def __init__(self, plan: Plan, own: LocalModel, others: OtherShards, shards: Shards) -> None:
         """`own` is this rank's part of the model."""
-        self._plan, self._own, self._others, self._shards = plan, own, others, shards
+        self._plan = plan
+        self._own = own
+        self._others = others
+        self._shards = shards
 
     def vector(self, fragment: Fragment) -> Tensor:
         return self._others.initial(fragment, self._own.vector(local_fragment(fragment, self._shards)))

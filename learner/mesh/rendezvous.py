@@ -25,7 +25,8 @@ from ...common.errors import DilocoError, PeerLost
 from .shared_errors import packed
 from .streams import Stream
 
-TOKEN_BYTES, GREETING_BYTES = 32, 32 + 5
+TOKEN_BYTES = 32
+GREETING_BYTES = 32 + 5
 """Sizes of rank 0's secret token, and of a connecting rank's first message: token, rank (4 bytes), stream (1)."""
 STREAMS = 2
 """Streams per rank: one for its training thread, and one for its background thread."""
@@ -51,12 +52,15 @@ def rendezvous(group: dist.ProcessGroup, timeout_seconds: float) -> list[list[St
     Raises:
         PeerLost: A rank did not call this function in time, or cannot connect.
     """
-    rank, size, members = group.rank(), group.size(), dist.get_process_group_ranks(group)
+    rank = group.rank()
+    size = group.size()
+    members = dist.get_process_group_ranks(group)
     # Torch has no public accessor for the store. Sibling groups can have the same name, and then share its keys.
     store = dist.PrefixStore(str(members[0]), dist.distributed_c10d._get_process_group_store(group))  # type: ignore[attr-defined]  # noqa: SLF001
     if rank:
         return _connect(store, rank, size, timeout_seconds)
-    token, found = secrets.token_bytes(TOKEN_BYTES), dict[tuple[int, int], Stream]()
+    token = secrets.token_bytes(TOKEN_BYTES)
+    found = dict[tuple[int, int], Stream]()
     server, address = _listen(members)
     for other in range(1, size):
         store.delete_key(f"{KEY}/{other}")  # of an earlier join
@@ -79,7 +83,8 @@ def rendezvous(group: dist.ProcessGroup, timeout_seconds: float) -> list[list[St
 # --- rank 0 ----------------------------------------------------------------------------------------------------------
 def _listen(members: Sequence[int]) -> tuple[socket.socket, Address]:
     """Listen for the other ranks, and return the socket and its address. Stays local if all ranks share this host."""
-    size, first = len(members), members[0] - int(os.environ.get("LOCAL_RANK", "0"))
+    size = len(members)
+    first = members[0] - int(os.environ.get("LOCAL_RANK", "0"))
     here = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "0")))
     is_one_host = set(members) <= set(here) or os.environ.get("MASTER_ADDR") in ("localhost", "127.0.0.1", "::1")
     if is_one_host and sys.platform == "linux":
@@ -141,7 +146,8 @@ def _why_missing(store: Any, missing: Sequence[int], size: int, timeout_seconds:
 
 # --- the others ------------------------------------------------------------------------------------------------------
 def _connect(store: Any, rank: int, size: int, timeout_seconds: float) -> list[list[Stream]]:
-    deadline, problem = time.monotonic() + timeout_seconds, ""
+    deadline = time.monotonic() + timeout_seconds
+    problem = ""
     while (left := deadline - time.monotonic()) > 0:
         if store.check([KEY]):
             address, token = msgpack.unpackb(store.get(KEY), use_list=False)

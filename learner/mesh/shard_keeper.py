@@ -33,7 +33,10 @@ class ShardKeeper:
         self.mailbox: OtherRankMailbox
         self.plan: Plan
         """The assignment of the whole model's tensors to fragments, as opposed to that of this rank's shards."""
-        self._stream, self._me, self._shards, self._local_model_of = stream, me, shards, local_model_of
+        self._stream = stream
+        self._me = me
+        self._shards = shards
+        self._local_model_of = local_model_of
         self._held: dict[int, list[tuple[str, Tensor]]] = {}
         """This rank's parts of public fragments, with their digests, in adoption order. A version may repeat after the
         syncer restarts."""

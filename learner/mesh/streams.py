@@ -39,7 +39,9 @@ class Stream:
                 if hasattr(socket, option):  # not on every system
                     connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
         connection.settimeout(None)
-        self._connection, self._rank, self._ahead = connection, rank, b""
+        self._connection = connection
+        self._rank = rank
+        self._ahead = b""
         _open.add(self)
 
     def send(self, message: Any) -> None:
@@ -123,7 +125,8 @@ class Stream:
                 else:
                     ahead = self._ahead or self._connection.recv(READ_AHEAD)
                     size = min(len(ahead), len(place))
-                    place[:size], self._ahead = ahead[:size], ahead[size:]
+                    place[:size] = ahead[:size]
+                    self._ahead = ahead[size:]
                 if not size:
                     raise self._lost()
                 place = place[size:]

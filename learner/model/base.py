@@ -39,7 +39,8 @@ def with_base(model: nn.Module, entries: Sequence[TensorEntry], *, send_frozen: 
         entry.is_base = entry.kind == "frozen" and not send_frozen and totals[entry.tensor.numel()] > SENT_ELEMENTS
 
     entry_of = {id(tensor): entry for entry in untrained for tensor in entry.objects}
-    states, paths = [], own_paths(dict(model.named_modules(remove_duplicate=False)))
+    states = []
+    paths = own_paths(dict(model.named_modules(remove_duplicate=False)))
     for path, module in model.named_modules():
         tensors = dict(module.named_parameters(recurse=False)) | dict(module.named_buffers(recurse=False))
         own = {name: entry_of[id(tensor)] for name, tensor in tensors.items() if id(tensor) in entry_of}

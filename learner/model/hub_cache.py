@@ -35,6 +35,7 @@ def _compare(snapshot: Path, weights: Mapping[str, Tensor], prefix: str) -> Iter
     for path in snapshot.glob("model*.safetensors"):
         with safe_open(path, framework="pt") as file:
             for key in file.keys():  # noqa: SIM118 - not a dict
-                own, saved = weights.get(key.removeprefix(prefix)), file.get_slice(key)
+                own = weights.get(key.removeprefix(prefix))
+                saved = file.get_slice(key)
                 if own is not None and own.numel() > 1 and list(own.shape) == saved.get_shape():
                     yield torch.equal(saved[:1].to(own.dtype), own[:1].cpu())

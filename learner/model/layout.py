@@ -73,7 +73,8 @@ def inventory(
             averaged.append(entry)
         entry.merge = kind
     for entry in averaged:
-        entry.kind, entry.merge = "averaged", "mean"
+        entry.kind = "averaged"
+        entry.merge = "mean"
     for name, tensor in (masters or {}).items():
         _set_master(_known(by_name, name, "masters"), tensor)
     _check_memory(entries)
@@ -120,7 +121,8 @@ def _check_tensors(entries: Iterable[TensorEntry]) -> None:
     """Check that each tensor has values, a supported dtype and unique names."""
     seen: set[str] = set()
     for entry in entries:
-        tensor, dtype = entry.tensor, str(entry.tensor.dtype).removeprefix("torch.")
+        tensor = entry.tensor
+        dtype = str(entry.tensor.dtype).removeprefix("torch.")
         if tensor.is_meta or is_lazy(tensor):
             raise SettingError(f"{entry.name} has no values yet; initialize the model before it joins")
         check_supported(tensor.device, entry.name)
@@ -202,7 +204,8 @@ def overlaps_itself(tensor: Tensor) -> bool:
     for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
         if size > 1:
             if stride <= reach:
-                place, needed = _place("", tensor, changes=True), tensor.numel() * tensor.itemsize
+                place = _place("", tensor, changes=True)
+                needed = tensor.numel() * tensor.itemsize
                 extent = place.stop - place.start
                 if needed > extent:
                     return True

@@ -77,11 +77,14 @@ class LocalModel:
         public_device: torch.device = torch.device("cpu"),  # noqa: B008 it is immutable
     ) -> None:
         """`public_device` holds this learner's copy of the global model, and the fragments copied for upload."""
-        self.model, self.plan, self.public_device = model, plan, public_device
+        self.model = model
+        self.plan = plan
+        self.public_device = public_device
         self.all_entries = inventory(model, masters=masters)
         """Trained and static tensors, in the model's order."""
         self._entries = {entry.name: entry for entry in self.all_entries}
-        averaged, shared = {spec.name for spec in plan.layout.averaged}, {spec.name for spec in plan.layout.tensors}
+        averaged = {spec.name for spec in plan.layout.averaged}
+        shared = {spec.name for spec in plan.layout.tensors}
         for entry in self.all_entries:  # the plan also reflects join(merge=..., local=...) and quantized layers
             entry.is_local = entry.name not in shared
             if entry.kind in ("buffer", "averaged"):
@@ -156,7 +159,8 @@ class LocalModel:
 
     def rebase(self, fragment: Fragment, public: Tensor, captured: Tensor) -> None:
         """Set the fragment to `public + (current - captured)`: the merged weights plus the training since upload."""
-        sources, news = self.sources(fragment), self._incoming(fragment, public)
+        sources = self.sources(fragment)
+        news = self._incoming(fragment, public)
         olds, _ = upload(views(fragment, captured), sources)  # nothing overwrites a capture
         self._write(
             fragment, [(now.float() - old).add_(new) for now, old, new in zip(sources, olds, news, strict=True)]
@@ -283,7 +287,8 @@ class LocalModel:
         base = {spec.name for spec in self.plan.layout.base}
         entries = [entry for entry in self.all_entries if entry.name not in base]
         is_writer = group is None or group.rank() == 0
-        tensors, problem = {}, [""]
+        tensors = {}
+        problem = [""]
         for entry in entries:
             whole = gathered(entry.source.detach())
             if is_writer:

@@ -73,7 +73,8 @@ class Cut(NamedTuple):
 
 
 def _shard_of(tensor: Any, name: str = "a tensor", leader: int = 0) -> Shard:
-    mesh, is_supported = tensor.device_mesh, True
+    mesh = tensor.device_mesh
+    is_supported = True
     is_source = leader in mesh.mesh  # a tensor on a submesh has a replica on each parallel submesh
     cuts: list[list[Cut]] = [[] for _ in tensor.shape]
     for size, place, placement in zip(mesh.shape, mesh.get_coordinate() or (), tensor.placements, strict=False):
@@ -114,7 +115,8 @@ def held_ranges(length: int, cuts: Sequence[Cut]) -> Ranges:
 def _chunk(ranges: Ranges, chunks: int, index: int) -> Ranges:
     """Split the indices in `ranges` into `chunks` parts, as torch.chunk does, and return the part at `index`."""
     length = -(-_length(ranges) // chunks)
-    skipped, found = index * length, []
+    skipped = index * length
+    found = []
     for start, stop in ranges:
         found.append((max(start, start + skipped), min(stop, start + skipped + length)))
         skipped -= stop - start

@@ -118,7 +118,8 @@ def entries_of(model: nn.Module) -> list[TensorEntry]:
         if all(tensor is not known for known in entry.objects):
             entry.objects.append(tensor)
         # Views of one memory can play different roles. The mean of an embedding wins, and otherwise plain RDA.
-        merge, is_first_role = methods.get(id(tensor), "rda"), len(entry.given_names) == 1
+        merge = methods.get(id(tensor), "rda")
+        is_first_role = len(entry.given_names) == 1
         if is_first_role or merge == "mean":
             entry.merge = merge
         elif entry.merge not in (merge, "mean"):

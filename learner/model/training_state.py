@@ -66,7 +66,9 @@ class OptimizerState:
         return next((f"the optimizer's {what} was not loaded" for what in missing), "")
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        own, state, initialized = self._optimizer.state_dict(), {}, dict(saved["initialized"])
+        own = self._optimizer.state_dict()
+        state = {}
+        initialized = dict(saved["initialized"])
         for group, packed, options in zip(
             self._optimizer.param_groups, own["param_groups"], saved["groups"], strict=True
         ):

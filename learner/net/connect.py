@@ -80,7 +80,8 @@ def await_joined(link: Link) -> Joined:
 
     Raises PeerLost if nothing progresses for the join timeout, or if the downlink is too slow for the run.
     """
-    config, mailbox = link.config, link.mailbox
+    config = link.config
+    mailbox = link.mailbox
     link.start()
     start = logged_at = time.monotonic()
     logged_reason = ""
@@ -107,7 +108,8 @@ def await_joined(link: Link) -> Joined:
             reason = mailbox.connection.refusal or f"needs {mailbox.connection.waits_for}"
             is_routine = reason == logged_reason and now - mailbox.connection.progress_at < LOG_SECONDS
             if now - logged_at >= (REPEAT_SECONDS if is_routine else LOG_SECONDS):
-                logged_at, logged_reason = now, reason
+                logged_at = now
+                logged_reason = reason
                 log.info("waiting", reason=reason, address=config.broker, seconds=round(now - start))
     except BaseException:
         link.leave("left", HURRY_SECONDS)

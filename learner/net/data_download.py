@@ -26,9 +26,11 @@ def download_data(config: LearnerConfig, run: str, offer: DataOffer) -> memoryvi
         PeerLost: No chunk arrived within the join timeout.
         Unavailable: The run has stopped sharing this archive.
     """
-    addresses, key = Address.parse_list(config.broker), held_key(config.key)
+    addresses = Address.parse_list(config.broker)
+    key = held_key(config.key)
     check_sockets("downloading the run's data", len(addresses) + 2, contexts=len(addresses))
-    receiver, silence = DataReceiver(offer.size, time.monotonic()), SilenceWatch()
+    receiver = DataReceiver(offer.size, time.monotonic())
+    silence = SilenceWatch()
     with contexts_for(addresses) as contexts, closing(BrokerList(contexts, run, key)) as brokers, ExitStack() as stack:
         address = None
         while receiver.assembly.missing:
@@ -65,7 +67,8 @@ def _exchange(up: PublishSocket, down: SubscribeSocket, receiver: DataReceiver, 
     up.refresh()
     down.refresh()
     down.socket.poll(POLL_MILLISECONDS)
-    message, now = down.receive(), time.monotonic()
+    message = down.receive()
+    now = time.monotonic()
     if isinstance(message, DataChunk):
         receiver.receive(message, now)
     elif isinstance(message, SyncerHeartbeat):

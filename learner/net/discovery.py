@@ -43,7 +43,8 @@ def discover(
     """
     if run:
         check_name("--run", run)
-    places, held = Address.parse_list(address), held_key(key)
+    places = Address.parse_list(address)
+    held = held_key(key)
     run = run_of(held, run, key)
     check_sockets("looking for a run", len(places), contexts=len(places))
     with contexts_for(places) as contexts, closing(BrokerList(contexts, run, held)) as brokers:
@@ -60,7 +61,8 @@ def _listen(
     brokers: BrokerList, address: str, run: str, timeout_seconds: float, key: KeySource | None
 ) -> dict[str, SyncerHeartbeat]:
     start = time.monotonic()
-    until, logged_at = start + timeout_seconds, start
+    until = start + timeout_seconds
+    logged_at = start
     heartbeats: dict[str, SyncerHeartbeat] = {}
     problem = ""
     missing = f"syncer of run {run}" if run else "syncer"

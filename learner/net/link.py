@@ -106,7 +106,8 @@ class Link:
         self._addresses = Address.parse_list(config.broker)
         count = len(self._addresses)
         check_sockets(f"{me.role} {me.name}", 4 + (count if count > 1 else 0), contexts=count, threads=3)
-        self.config, self.me = config, me
+        self.config = config
+        self.me = me
         self._key = held_key(config.key)
         self.address = self._addresses[0]
         """The broker in use."""
@@ -119,7 +120,8 @@ class Link:
         self._abandoned = False
         self._control_lock = threading.Lock()
         """Guards the control uplink, which the heartbeat thread shares. Never held during work on tensors."""
-        self._overdue_at, self._stuck_at = 0.0, math.inf
+        self._overdue_at = 0.0
+        self._stuck_at = math.inf
         self._thread = threading.Thread(target=self._run, name=f"diloco-link-{me.name}", daemon=True)
 
     def new_core(self, initial_model: InitialModelOf | None) -> tuple[Mailbox, LearnerCore]:
@@ -190,7 +192,8 @@ class Link:
 
     def _serve(self, context: Context, brokers: BrokerList) -> None:
         """Exchange messages through the broker at `address`, until the session ends or the leader's broker changes."""
-        address, run = self.address, self.config.run
+        address = self.address
+        run = self.config.run
         topics = {Plane.CONTROL: [prefix(run, "call")], Plane.BULK: [prefix(run, "fragment", EVERYONE)]}
         for kind in SESSION_KINDS:
             topics[MESSAGES[kind].PLANE].append(prefix(run, kind, self.me.name))
@@ -206,7 +209,8 @@ class Link:
             Plane.BULK: PublishSocket(context, address.bulk_in, hwm_messages=UP_MESSAGES, key=self._key),
         }
         connections: list[BrokerConnection] = [*down.values(), *up.values()]
-        poller, silence = zmq.Poller(), SilenceWatch()
+        poller = zmq.Poller()
+        silence = SilenceWatch()
         for socket in (*(connection.socket for connection in connections), self._waker.socket):
             poller.register(socket, zmq.POLLIN)
         try:
@@ -283,13 +287,21 @@ class Link:
         for connection in connections:
             connection.refresh()
         if brokers.downlinks:  # report a spare's broker now, not when it is needed
-            problems, is_refused, event = brokers.problems(self.config.key), brokers.all_refuse, "broker_unusable"
+            problems = brokers.problems(self.config.key)
+            is_refused = brokers.all_refuse
+            event = "broker_unusable"
         elif refusal := refusal_of(connections, self.config.broker, self.config.key):
-            problems, is_refused, event = [refusal], True, "broker_refuses"
+            problems = [refusal]
+            is_refused = True
+            event = "broker_refuses"
         elif mismatch:
-            problems, is_refused, event = [mismatch], True, "version_differs"
+            problems = [mismatch]
+            is_refused = True
+            event = "version_differs"
         else:
-            problems, is_refused, event = [route_problem_of(connections)], False, "broker_unreachable"
+            problems = [route_problem_of(connections)]
+            is_refused = False
+            event = "broker_unreachable"
         for problem in problems:
             if problem and problem not in self._problems:
                 log.warning(event, learner=self.me.name, message=problem)
@@ -309,7 +321,8 @@ class Link:
             self.core.answer(fragment, capture, time.monotonic())
 
     def _send_control(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> None:
-        core, now = self.core, time.monotonic()
+        core = self.core
+        now = time.monotonic()
         for uplink in up.values():
             uplink.read_subscriptions()
         connected = {"control_connected": up[Plane.CONTROL].is_connected, "bulk_connected": up[Plane.BULK].is_connected}

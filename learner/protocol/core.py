@@ -71,7 +71,8 @@ class LearnerCore:
         self, config: LearnerConfig, me: Identity, mailbox: Mailbox, initial_model: InitialModelOf | None = None
     ) -> None:
         """`initial_model` supplies the run's starting weights if the syncer asks this learner for them."""
-        self.me, self.mailbox = me, mailbox
+        self.me = me
+        self.mailbox = mailbox
         self.phase = LearnerPhase.JOINING
         self.term = self._syncer = -1
         self.public_model: PublicModel | None = None
@@ -251,7 +252,8 @@ class LearnerCore:
 
     def _join_again(self) -> None:
         """Discard the public model and all unmerged work, and ask for membership."""
-        self.phase, self.public_model = LearnerPhase.JOINING, None
+        self.phase = LearnerPhase.JOINING
+        self.public_model = None
         self._drop_work()
         self.join_request.restart()
 
@@ -383,7 +385,8 @@ class LearnerCore:
 
     def _measure_downlink(self, now: float, *, was_fetching: bool) -> None:
         """After each chunk, update what the heartbeats report about the downlink."""
-        downlink, has_backlog = self._downlink, self._contact.has_backlog
+        downlink = self._downlink
+        has_backlog = self._contact.has_backlog
         if has_backlog or was_fetching:
             downlink.note_busy(self._syncer_heartbeat, now, has_backlog=has_backlog)
         else:
@@ -395,7 +398,8 @@ class LearnerCore:
 
     def _report_join_progress(self, chunk: Update | Keyframe, now: float) -> None:
         """Restart the join timeout, unless this chunk brings the join no closer to its end."""
-        downlink, connection = self._downlink, self.mailbox.connection
+        downlink = self._downlink
+        connection = self.mailbox.connection
         if downlink.is_slow and self._syncer_heartbeat.t >= downlink.may_adapt_until:
             # The syncer has had time to raise H, and the link still cannot keep up. Let the join time out.
             connection.note_slow_downlink(downlink.problem)
@@ -452,7 +456,8 @@ class LearnerCore:
         """If the run has finished and all final fragments are here, verify the hash and deliver the final model."""
         if self.phase is not LearnerPhase.FOLLOWING:
             return
-        heartbeat, model = self._syncer_heartbeat, self._model
+        heartbeat = self._syncer_heartbeat
+        model = self._model
         if heartbeat.state != "finished":
             return
         fragments = model.fragments()
@@ -520,7 +525,8 @@ class LearnerCore:
         # `leaving` is read first, because a close() after the check for a receipt would skip the wait for it.
         may_leave = bool(self.mailbox.leaving) and not self._awaits_receipt(now)
         goodbye = self._departure.due_goodbye(now) if may_leave else None
-        is_leaving, is_finished = goodbye is not None, self.phase is LearnerPhase.FINISHED
+        is_leaving = goodbye is not None
+        is_finished = self.phase is LearnerPhase.FINISHED
         if is_leaving or self.phase is not LearnerPhase.JOINING:
             yield from self._heartbeats.metrics(now, is_finished=is_finished, is_last=is_leaving)
         if self.public_model is not None and (is_leaving or is_finished):

@@ -37,7 +37,8 @@ class DataReceiver:
 
     def note_marker(self, now: float) -> None:
         """Record a heartbeat that was queued behind the chunks. Earlier chunks that are still missing are thus lost."""
-        self._is_subscribed, self._fetcher.drained_at = True, now
+        self._is_subscribed = True
+        self._fetcher.drained_at = now
 
     def receive(self, message: DataChunk, now: float) -> None:
         """Add a chunk. Raises Malformed if it belongs to an archive of a different size."""

@@ -117,7 +117,8 @@ class FragmentReceiver:
         self.latest = self.missed = self.floor = version
         self.forget_requests()
         if self.held is None or self.wants_keyframe or not (self.held.version < version or is_current(self.held)):
-            self.held, self.updates = None, {}
+            self.held = None
+            self.updates = {}
             self.want_keyframe(version)
         self.updates = {base: each for base, each in self.updates.items() if is_current(each.first)}
 
@@ -193,7 +194,9 @@ class FragmentReceiver:
     # --- what to fetch -----------------------------------------------------------------------------------------------
     def want_keyframe(self, floor: int) -> None:
         """Fetch this fragment again, at version `floor` or newer."""
-        self.wants_keyframe, self.floor, self.keyframe = True, floor, None
+        self.wants_keyframe = True
+        self.floor = floor
+        self.keyframe = None
         self.forget_requests()
 
     def chunks_to_fetch(self, now: float, drained_at: float) -> tuple[str, int, set[int]]:
@@ -201,7 +204,8 @@ class FragmentReceiver:
 
         Every chunk that was due before the time `drained_at` has either arrived or been lost.
         """
-        held, is_quiet = self.held, now - self.quiet_since >= GAP_SECONDS and drained_at >= self.quiet_since
+        held = self.held
+        is_quiet = now - self.quiet_since >= GAP_SECONDS and drained_at >= self.quiet_since
         if (update := self._partial_update()) is not None:
             is_lost = is_quiet or self.latest <= self.missed
             return "update", self.latest, update.assembly.missing if is_lost else set()

@@ -62,20 +62,25 @@ class HeartbeatReporter:
     """Builds a learner's heartbeats and Metrics messages, and decides when they are due."""
 
     def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact) -> None:
-        self._me, self._mailbox, self._contact = me, mailbox, contact
+        self._me = me
+        self._mailbox = mailbox
+        self._contact = contact
         self.downlink = (0.0, 0.0)
         """The achieved and the required download rate in bytes per second, or zeros unless the link is saturated."""
         self.download_seconds = 0.0
-        self._is_member, self._due = False, 0.0
+        self._is_member = False
+        self._due = 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
         self.was_member = False
         """Whether this learner was ever admitted as a member. Only then does the syncer accept its metrics."""
-        self._metrics_due, self._metrics_sent = 0.0, 0
+        self._metrics_due = 0.0
+        self._metrics_sent = 0
         self._remaining: tuple[int, ...] | None = None
 
     def begin(self, *, is_member: bool) -> None:
         """Start reporting after admission. Observers, and learners that join a finished run, send no heartbeats."""
-        self._is_member, self._due = is_member, 0.0
+        self._is_member = is_member
+        self._due = 0.0
         self.was_member |= is_member
 
     def note_answer(self) -> None:
@@ -88,11 +93,14 @@ class HeartbeatReporter:
             return
         status = self._mailbox.status
         if status is not None and status.times.step_seconds > 0 and not self._has_reported_speed:
-            self._has_reported_speed, self._due = True, now  # the first call may be waiting for this measurement
+            self._has_reported_speed = True
+            self._due = now  # the first call may be waiting for this measurement
         if self._mailbox.unmerged is not None and not self._has_reported_leaving:
-            self._has_reported_leaving, self._due = True, now  # a round may be waiting for this learner
+            self._has_reported_leaving = True
+            self._due = now  # a round may be waiting for this learner
         if status is not None and status.remaining != self._remaining:
-            self._remaining, self._due = status.remaining, now  # the end of the run may be waiting for this
+            self._remaining = status.remaining
+            self._due = now  # the end of the run may be waiting for this
         if now >= self._due:
             self._due = now + HEARTBEAT_SECONDS
             # Read first, so that the heartbeat that precedes a Stop includes the learner's last step.
@@ -113,7 +121,8 @@ class HeartbeatReporter:
         may_be_evaluating = is_finished and pending.has_logged and not is_last
         if self.was_member and is_due and (pending.has_values or may_be_evaluating):
             message = Metrics(**self._me.sender, **pending.unconfirmed())
-            self._metrics_due, self._metrics_sent = now + METRICS_SECONDS, message.upload
+            self._metrics_due = now + METRICS_SECONDS
+            self._metrics_sent = message.upload
             yield message
 
     def warn_unconfirmed(self) -> None:
@@ -136,7 +145,8 @@ class HeartbeatReporter:
         is_leaving = self._mailbox.unmerged is not None  # read first, so that it comes with the final status
         posted, global_step = self._mailbox.status_and_step(now)
         status = posted or before_join
-        counts, times = status.counts, status.times
+        counts = status.counts
+        times = status.times
         fragments = model.fragments()
         held = fragments if len(fragments) == model.plan.P else []
         rate, needed = self.downlink
@@ -180,7 +190,10 @@ class Departure:
     """Ends a membership once the script has called close(): first the last deltas, if any, and then the Goodbye."""
 
     def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact, outbox: Outbox) -> None:
-        self._me, self._mailbox, self._contact, self._outbox = me, mailbox, contact, outbox
+        self._me = me
+        self._mailbox = mailbox
+        self._contact = contact
+        self._outbox = outbox
         self._leaving_since: float | None = None
         self.last_deltas: LastDeltaUploader | None = None
 
@@ -190,7 +203,8 @@ class Departure:
         Deltas that can no longer be merged are dropped: those of the `outdated` fragments, whose baseline may not be
         the run's, and all of them if the run has discarded this whole model (`is_current` is False).
         """
-        work, heartbeat = self._mailbox.unmerged, self._contact.heartbeat
+        work = self._mailbox.unmerged
+        heartbeat = self._contact.heartbeat
         if work is None or heartbeat is None:
             return None
         last = self.last_deltas = self.last_deltas or LastDeltaUploader(work, self._outbox.sender)

@@ -52,7 +52,8 @@ class OwnParts:
     """Finds the parts of the run's model that a joining learner already has, so that it does not download them."""
 
     def __init__(self, me: Identity, plan: Plan, welcome: Welcome, model: InitialModel) -> None:
-        self._plan, self._model = plan, model
+        self._plan = plan
+        self._model = model
         self.pending = {p: (version, prefix) for p, version, prefix in welcome.unmerged if p < plan.P}
         if plan.layout.static_bytes and plan.layout.static_dtypes == me.layout.static_dtypes:
             self.pending[plan.static_index] = 0, welcome.static_digest
@@ -95,7 +96,10 @@ class JoinRequest:
     """Asks the syncer for admission, and uploads the starting weights if asked. An observer has no `initial_model`."""
 
     def __init__(self, me: Identity, mailbox: Mailbox, sender: Sender, initial_model: InitialModelOf | None) -> None:
-        self.me, self.mailbox, self._sender, self._initial_model = me, mailbox, sender, initial_model
+        self.me = me
+        self.mailbox = mailbox
+        self._sender = sender
+        self._initial_model = initial_model
         self.admitted: Admitted | None = None
         """The run's parameters from the latest admission, or None before the first. The plan never changes."""
         self.round_trip_seconds: float | None = None
@@ -116,7 +120,9 @@ class JoinRequest:
         """Start over, because a new syncer serves the run."""
         self._stop_seeding()
         self.end_comparison()
-        self._due, self._first_hello_at, self.round_trip_seconds = 0.0, math.inf, None
+        self._due = 0.0
+        self._first_hello_at = math.inf
+        self.round_trip_seconds = None
 
     @property
     def is_comparing(self) -> bool:

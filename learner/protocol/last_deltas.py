@@ -23,7 +23,8 @@ class LastDeltaUploader:
     """
 
     def __init__(self, work: UnmergedWork, sender: Sender) -> None:
-        self._work, self._sender = work, sender
+        self._work = work
+        self._sender = sender
         self.missing = {call.fragment: call for call in work.calls}
         """The fragments whose last delta is unacknowledged, each with its stand-in Call; most unmerged work first."""
         self._discarded: list[str] = []
@@ -56,7 +57,8 @@ class LastDeltaUploader:
             self._discarded.append(why_discarded)
         if self.missing:
             return
-        count, discarded = len(self._work.calls), self._discarded
+        count = len(self._work.calls)
+        discarded = self._discarded
         if discarded:
             message = f"the unmerged work on {len(discarded)} of {count} fragments is lost: {discarded[0]}"
             log.warning("last_deltas_discarded", fragments=len(discarded), message=message)

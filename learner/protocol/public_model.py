@@ -49,7 +49,8 @@ class PublicModel:
         device: torch.device = torch.device("cpu"),  # noqa: B008 it is immutable
     ) -> None:
         self._device = device
-        self.plan, self.term = plan, term
+        self.plan = plan
+        self.term = term
         self.static: bytes | None = None if static_bytes else b""
         self._copies = [FragmentReceiver(f.index, f.length * 4, f, CODECS[f.codec(codec_down)]) for f in plan.fragments]
         self._static = FragmentReceiver(
@@ -67,7 +68,8 @@ class PublicModel:
 
     def take_static(self) -> bytes:
         """Return the static tensors and release them, because they dominate the memory of a mostly frozen model."""
-        static, self.static = self.static or b"", b""
+        static = self.static or b""
+        self.static = b""
         return static
 
     @property
@@ -132,7 +134,8 @@ class PublicModel:
         """
         if not len(versions) == len(digests) == len(self._copies):
             raise Malformed("field", f"{len(versions)} versions of {len(self._copies)} fragments in a welcome")
-        self.term, self.fetcher = term, Fetcher()
+        self.term = term
+        self.fetcher = Fetcher()
         for copy, version, prefix in zip(self._copies, versions, digests, strict=True):
             copy.resume(version, prefix)
         outdated = {copy.index for copy in self._copies if copy.behind}
@@ -191,7 +194,8 @@ class PublicModel:
     def _finish_keyframe(
         self, copy: FragmentReceiver, incoming: Incoming[Keyframe], now: float
     ) -> PublicFragment | None:
-        content, first = incoming.assembly.payload, incoming.first
+        content = incoming.assembly.payload
+        first = incoming.first
         copy.keyframe = None
         if digest(content) != first.digest:
             copy.forget_requests()

@@ -28,9 +28,12 @@ class SyncerContact:
         """The latest heartbeat on the bulk plane, where it queues behind all chunks that were sent before it."""
         self.clock_offset = 0.0
         """The syncer's clock minus this process's, less the one-way delay."""
-        self._config, self._me, self._mailbox = config, me, mailbox
+        self._config = config
+        self._me = me
+        self._mailbox = mailbox
         self._heartbeat_at = self._ticked_at = self._connected_at = 0.0
-        self._no_heartbeat, self._not_accepted = Silence(), Silence()
+        self._no_heartbeat = Silence()
+        self._not_accepted = Silence()
 
     def receive(self, heartbeat: SyncerHeartbeat, now: float) -> None:
         if self._no_heartbeat.end():
@@ -39,7 +42,8 @@ class SyncerContact:
         is_replay = self.heartbeat is not None and heartbeat.sent_at == self.heartbeat.sent_at
         if not is_replay:
             self.clock_offset = heartbeat.sent_at - now
-        self.heartbeat, self._heartbeat_at = heartbeat, now
+        self.heartbeat = heartbeat
+        self._heartbeat_at = now
 
     @property
     def has_heartbeats_on_both_planes(self) -> bool:
@@ -80,7 +84,9 @@ class SyncerContact:
 
         If the run has probably finished in the meantime, the error says how to get the final model.
         """
-        config, heartbeat, silent = self._config, self.heartbeat, self.silent_seconds(now)
+        config = self._config
+        heartbeat = self.heartbeat
+        silent = self.silent_seconds(now)
         if heartbeat is None or silent <= config.orphan_timeout_seconds:
             return None
         message = (

@@ -14,7 +14,8 @@ from .public_model import PublicModel
 log = get_logger("learner")
 
 LOG_SECONDS = 10.0
-MIN_BUSY_SECONDS, BUSY_SECONDS = 1.0, 20.0
+MIN_BUSY_SECONDS = 1.0
+BUSY_SECONDS = 20.0
 """A downlink is judged too slow only after MIN_BUSY_SECONDS of continuous downloading.
 
 Its rate is compared with the updates that the run has published in the last BUSY_SECONDS.
@@ -36,11 +37,14 @@ class TransferLog:
     def update(self, left_bytes: int, now: float) -> None:
         """Record the remaining bytes, and log the progress if that is due. Zero ends the current transfer."""
         if not self._left:
-            self._done, self._began, self._logged_at = 0, now, now
+            self._done = 0
+            self._began = now
+            self._logged_at = now
         self._done += max(0, self._left - left_bytes)
         self._left = left_bytes
         if left_bytes and self._done and now - self._logged_at >= LOG_SECONDS:
-            self._logged_at, rate = now, self._done / (now - self._began)
+            self._logged_at = now
+            rate = self._done / (now - self._began)
             log.info(
                 self._event,
                 megabytes=round(self._done / 1e6, 1),
@@ -70,7 +74,8 @@ class Downlink:
         self.log = TransferLog("downloading")
         self._link = model.fetcher.link
         self._backlog_heartbeats: set[float] = set()
-        self._update_bytes, self._model_bytes = model.update_bytes, model.missing_bytes
+        self._update_bytes = model.update_bytes
+        self._model_bytes = model.missing_bytes
         self._sync_every = heartbeat.chosen_sync_every or settings.initial_sync_every
         self.may_adapt_until = heartbeat.t + ADAPT_CYCLES * self._sync_every if settings.adapts else 0
         """The global step until which a slow join keeps trying, because the syncer may raise the sync interval."""
@@ -118,7 +123,8 @@ class Downlink:
         while len(self._busy) > 1 and now - self._busy[1][0] >= BUSY_SECONDS:
             self._busy.popleft()
         began_at, published_before = self._busy[0]
-        seconds, published = now - began_at, self._published(heartbeat) - published_before
+        seconds = now - began_at
+        published = self._published(heartbeat) - published_before
         demand = self.needed * seconds
         # Once rounds have begun, they may be slower than scheduled. The next update may be about to appear.
         if published_before and published:

@@ -33,7 +33,8 @@ class ConnectionReport:
         self.slow_downlink = problem
 
     def note_refusal(self, message: str, *, is_permanent: bool = False) -> None:
-        self._is_permanent, self.refusal = is_permanent, message
+        self._is_permanent = is_permanent
+        self.refusal = message
 
     def join_error(self, config: LearnerConfig) -> PeerLost | Refused:
         """Return the error for a join that gives up, with the most specific cause that is known."""

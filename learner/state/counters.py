@@ -66,7 +66,8 @@ class Counters:
         state = self.fragments[fragment]
         if own is None or version != state.version + 1:
             return False
-        merged_steps, later_steps = own.steps - state.since.steps, self.now.steps - own.steps
+        merged_steps = own.steps - state.since.steps
+        later_steps = self.now.steps - own.steps
         return 0 < merged_steps < later_steps
 
     def reset(self) -> None:

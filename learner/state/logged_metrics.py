@@ -48,7 +48,8 @@ class PendingMetrics:
     def put(self, values: Mapping[Any, Any], step: int, versions: tuple[int, ...] = ()) -> None:
         """Store the values that were measured at global step `step`, on the fragments with these `versions`."""
         for key, value in values.items():
-            name, number = _OTHER_CHARACTER.sub("_", str(key)), as_number(value)
+            name = _OTHER_CHARACTER.sub("_", str(key))
+            number = as_number(value)
             if not METRIC_NAME.fullmatch(name):
                 self.warn(name, "a name must have 1 to 64 characters")
             elif number is None:
@@ -91,7 +92,8 @@ class PendingMetrics:
     def unconfirmed(self) -> dict[str, Any]:
         """Return the fields of a Metrics message with the items that the syncer has not confirmed."""
         with self._lock:
-            confirmed, (sample_number, sample) = self._confirmed, self._row_sample
+            confirmed = self._confirmed
+            (sample_number, sample) = self._row_sample
             return {
                 "upload": self._count,
                 "values": tuple(row for number, row in self._rows.values() if number > confirmed),

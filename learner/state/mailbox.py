@@ -229,7 +229,8 @@ class Mailbox:
     def post_joined(self, joined: Joined) -> None:
         """Pass the result of the join to the training thread. The mesh extends this to scatter the static tensors."""
         with self._changed:
-            self._joined, self.public = joined, joined.public
+            self._joined = joined
+            self.public = joined.public
             self._changed.notify_all()
 
     def fail(self, failure: DilocoError) -> None:
@@ -361,7 +362,8 @@ class Mailbox:
 
     def post_status(self, status: TrainingStatus) -> None:
         with self._changed:
-            self.status, self._steps_since_status = status, 0
+            self.status = status
+            self._steps_since_status = 0
 
     def sends(self, fragment: int) -> bool:  # noqa: ARG002
         """Return whether this process uploads `fragment`: always. The mesh overrides this for ranks with replicas."""

@@ -87,7 +87,9 @@ class RowQueue:
     """
 
     def __init__(self) -> None:
-        self.epochs_per_step, self.accumulation_steps, self.mean_accumulation = 0.0, 1, 1.0
+        self.epochs_per_step = 0.0
+        self.accumulation_steps = 1
+        self.mean_accumulation = 1.0
         self.assignment: Assignment | None = None
         self.trained: tuple[Range, ...] = ()
         self.is_miscounted = False
@@ -172,7 +174,8 @@ class RowQueue:
             if self.assignment is None or self._is_step_sized or not self.divides_batch:
                 return current
             share = self.assignment.share
-            is_alone, has_assignment = share == 1, self.assignment.speedup > 0
+            is_alone = share == 1
+            has_assignment = self.assignment.speedup > 0
             exact = self.accumulation_steps if is_alone else share * self.mean_accumulation
             if has_assignment and abs(exact - current) > ACCUMULATION_TOLERANCE:
                 # The new size must divide the index. From 15 toward 32, index 60 allows 30, so no long wait is needed.
@@ -180,7 +183,8 @@ class RowQueue:
                 nearest_first = range(wanted, current, 1 if wanted < current else -1)
                 current = next((size for size in nearest_first if batch_index % size == 0), current)
             # A loop that has resumed in mid-epoch may start at an index that suits neither number.
-            self._micro_batches, self._is_step_sized = math.gcd(current, batch_index), True
+            self._micro_batches = math.gcd(current, batch_index)
+            self._is_step_sized = True
             return self._micro_batches
 
     def add_step_rows(self, count: int) -> None:
@@ -191,14 +195,16 @@ class RowQueue:
     def count_step(self) -> None:
         """Mark the rows of one optimizer step as trained."""
         with self._lock:
-            steps_before, self._is_step_sized = self._full_steps, False
+            steps_before = self._full_steps
+            self._is_step_sized = False
             self._full_steps += self.batch_share
             if self.assignment is None:
                 return
             self._learners += (self.assignment.state.learners - self._learners) / SMOOTHING_STEPS
             count = round_up(self._full_steps * self._batch) - round_up(steps_before * self._batch)
             if self._step_rows is not None:
-                count, self._step_rows = min(self._step_rows, len(self._drawn)), None
+                count = min(self._step_rows, len(self._drawn))
+                self._step_rows = None
             drawn = [self._drawn.popleft() for _ in range(min(count, len(self._drawn)))]
             self._completed += len(drawn)
             missing = self._skip(count - len(drawn), len(drawn)) if drawn else count

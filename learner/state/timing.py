@@ -12,12 +12,14 @@ from ...common.config import HEARTBEAT_SECONDS, OUT_OF_TIME, SILENT_HEARTBEATS
 from ...common.net.messages import SyncerHeartbeat, TimeBudget
 from ...common.numerics import Ema
 
-MERGES, MEASURED_STEPS = 8, 4
+MERGES = 8
+MEASURED_STEPS = 4
 """The ratio of global to local steps is measured over the last MERGES merges.
 
 If those span fewer than MEASURED_STEPS local steps, it is estimated from step times instead.
 """
-OVERSHOOT_FRACTION, OVERSHOOT_SECONDS = 0.05, 5.0
+OVERSHOOT_FRACTION = 0.05
+OVERSHOOT_SECONDS = 5.0
 """An estimate of the global step is taken back if it is ahead by this fraction of the run, and by this much training.
 
 A smaller lead may come from a delayed message, so the estimate only waits for the run to catch up.
@@ -64,7 +66,8 @@ class BudgetClock:
         has_same_limit = budget and self._budget and budget.max_seconds == self._budget.max_seconds
         if not has_same_limit:
             self._fraction = 0.0
-        self._budget, self._received_at = budget, now
+        self._budget = budget
+        self._received_at = now
 
     def fraction(self, now: float) -> float:
         """Return the used share of --max-time, from 0 to 1. It never decreases unless the limit changes."""
@@ -99,7 +102,8 @@ class RunClock:
         """The highest estimate of the global step so far, which keeps the reported progress from going backward."""
         self._counted = 0.0
         """Like `_estimate`, except that a local step is never worth more than one global step."""
-        self._reported_step, self._reported_at = 0, 0.0
+        self._reported_step = 0
+        self._reported_at = 0.0
         """The global step from which the estimate extrapolates, and when it arrived from the syncer."""
         self._trained = 0.0
         """This learner's training since the syncer last reported a step, converted to global steps."""
@@ -113,13 +117,17 @@ class RunClock:
         """Whether this learner has trained for several heartbeat intervals without an update of the global step."""
 
     def receive(self, heartbeat: SyncerHeartbeat, now: float, *, is_pacer: bool = False) -> None:
-        is_first, previous = self.heartbeat is None, self.heartbeat or heartbeat
-        self.heartbeat, self._is_pacer = heartbeat, is_pacer
+        is_first = self.heartbeat is None
+        previous = self.heartbeat or heartbeat
+        self.heartbeat = heartbeat
+        self._is_pacer = is_pacer
         self._budget.receive(heartbeat.time_budget, now)
         is_same_syncer = heartbeat.term == previous.term
         if not is_same_syncer and any(map(lt, heartbeat.versions, previous.versions)):
             # A rollback: for example, the storage was restored from a backup.
-            self._reported_step, self._estimate, self._counted = -1, 0.0, 0.0
+            self._reported_step = -1
+            self._estimate = 0.0
+            self._counted = 0.0
             self._merges.clear()
 
         # A heartbeat repeats the pacer's last report, which may be older than that step plus the training since.
@@ -208,7 +216,9 @@ class RunClock:
             self._estimate = known
 
     def _set_reported_step(self, t: int, now: float) -> None:
-        self._reported_step, self._reported_at, self._trained = t, now, 0.0
+        self._reported_step = t
+        self._reported_at = now
+        self._trained = 0.0
         self._local_steps_at_report = self._local_steps
 
     def _update_step_size(self, own_seconds: float, pacer_seconds: float) -> None:
@@ -264,12 +274,14 @@ class StepTimer:
     def __init__(self, now: float) -> None:
         self.started_at = self.last_step_at = self._left_at = now
         self.step_seconds = self.inner_seconds = self.session_seconds = 0.0
-        self._average, self._steps = Ema(share=0.2), 0
+        self._average = Ema(share=0.2)
+        self._steps = 0
         self._unstepped_seconds = 0.0
         """Training time of micro-batches without an optimizer step. It is added to the next step's duration."""
         self._first_step_seconds = self._longest_step_seconds = self._mean_step_seconds = 0.0
         self._evaluation_seconds = 0.0
-        self._batch_share, self._full_steps = Ema(self._average.share), 0.0
+        self._batch_share = Ema(self._average.share)
+        self._full_steps = 0.0
 
     @property
     def times(self) -> StepTimes:
@@ -293,7 +305,8 @@ class StepTimer:
         if not stepped:
             self._unstepped_seconds += inner
             return
-        inner, self._unstepped_seconds = inner + self._unstepped_seconds, 0.0
+        inner = inner + self._unstepped_seconds
+        self._unstepped_seconds = 0.0
         self._steps += 1
         self._full_steps += batch_share
         self._update_mean(inner)

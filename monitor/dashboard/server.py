@@ -51,7 +51,8 @@ class CachedView:
     """Thread-safe access to a run's view. Nothing is read while no page is open."""
 
     def __init__(self, source: RunSource) -> None:
-        self._reader, self._lock = RunView(source), threading.Lock()
+        self._reader = RunView(source)
+        self._lock = threading.Lock()
         self._view: dict[str, Any] = {}
         self._expires_at = 0.0
 
@@ -128,7 +129,8 @@ def serve(
             f"--token needs at least {MIN_TOKEN_CHARACTERS} ASCII characters; try `openssl rand -hex 16`"
         )
     with _listen(host, port) as listener, ExitStack() as stack:
-        bound, port = ipaddress.ip_address(listener.getsockname()[0]), listener.getsockname()[1]
+        bound = ipaddress.ip_address(listener.getsockname()[0])
+        port = listener.getsockname()[1]
         generated = "" if token or bound.is_loopback else secrets.token_urlsafe(24)
         name = f"[{host}]" if ":" in host else host
         url = f"http://{'localhost' if bound.is_unspecified else name}:{port}/"

@@ -187,7 +187,8 @@ def _with_pauses(records: Sequence[Record]) -> Iterator[Record]:
     for record in records:
         event = record.get("event")
         if record["kind"] == "state":
-            name, state = record["learner"], record["state"]
+            name = record["learner"]
+            state = record["state"]
             if state == "lost" and name in paused:
                 continue
             paused.discard(name)
@@ -195,11 +196,13 @@ def _with_pauses(records: Sequence[Record]) -> Iterator[Record]:
                 is_starting = False
             active = active - {name} if state in ("lost", "left") else active | {name}
         elif event == "syncer_stopped" and not record.get("error"):
-            is_stopped, paused = True, set(active)
+            is_stopped = True
+            paused = set(active)
             yield from (record | {"kind": "state", "learner": name, "state": "paused"} for name in sorted(paused))
         elif event == "syncer_started" and is_stopped:
             yield record | {"event": "resumed"}
-            is_stopped, is_starting = False, True
+            is_stopped = False
+            is_starting = True
             continue
         elif event in ("blocked", "unblocked"):
             is_hidden = is_starting if event == "blocked" else is_hidden
@@ -219,7 +222,8 @@ def _timeline(records: Sequence[Record]) -> dict[str, Any]:
             if not is_finished:  # a syncer restarts in order to serve the final model
                 events.append(record)
         else:
-            changes, state = states[record["learner"]], record["state"]
+            changes = states[record["learner"]]
+            state = record["state"]
             was = changes[-1][1] if changes else "left"
             if changes and state == was:
                 continue

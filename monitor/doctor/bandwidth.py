@@ -10,11 +10,13 @@ from typing import NamedTuple
 from ...common.net.link_estimate import LinkEstimate
 from ...common.net.messages import PROBE_BYTES
 
-MIN_SECONDS, MAX_SECONDS = 2.0, 8.0
+MIN_SECONDS = 2.0
+MAX_SECONDS = 8.0
 ROUND_TRIPS = 20
 """A measurement lasts this many round trips, so that TCP's slow start ends in its first half."""
 MAX_BYTES = 64 * 2**20
-MIN_WINDOW_BYTES, MIN_PROBE_BYTES = 32 * 2**10, 8 * 2**10
+MIN_WINDOW_BYTES = 32 * 2**10
+MIN_PROBE_BYTES = 8 * 2**10
 PROBES_PER_WINDOW = 16
 PERIODS = 8
 """Number of equal periods of a measurement, each giving one rate sample. Replies are too bursty to time each probe."""
@@ -38,7 +40,8 @@ class BandwidthTest:
     """
 
     def __init__(self, rtt_seconds: float, now: float) -> None:
-        self._rtt_seconds, self._began = rtt_seconds, now
+        self._rtt_seconds = rtt_seconds
+        self._began = now
         self._ends = now + min(MAX_SECONDS, max(MIN_SECONDS, ROUND_TRIPS * rtt_seconds))
         self._sent = 0
         self._delivered = [(now, 0)]

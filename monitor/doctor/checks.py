@@ -143,7 +143,8 @@ def check_capacity(link: LinkMeasurement, heartbeat: SyncerHeartbeat) -> Check:
 
 
 def _capacity(link: LinkMeasurement, heartbeat: SyncerHeartbeat, settings: RunSettings, H: int) -> Check:
-    P, step = len(heartbeat.versions), heartbeat.step_seconds
+    P = len(heartbeat.versions)
+    step = heartbeat.step_seconds
     up, down = link.up.bytes_per_second, link.down.bytes_per_second
     needed_up, needed_down = heartbeat.delta_bytes / (H * step), heartbeat.update_bytes / (H * step)
     upload_steps, download_steps = heartbeat.delta_bytes / up / step, heartbeat.update_bytes / down / step
@@ -166,7 +167,8 @@ def _capacity(link: LinkMeasurement, heartbeat: SyncerHeartbeat, settings: RunSe
     )
     is_local = delay_steps < NEGLIGIBLE_STEPS and max(1.25 * upload_steps, HEADROOM * download_steps) <= H
     if not settings.max_lead and can_join and not is_local:
-        status, message = "warn", f"{needs}; lead times are disabled, so late deltas are rejected"
+        status = "warn"
+        message = f"{needs}; lead times are disabled, so late deltas are rejected"
         message += "; start the run with the default --preset and --max-lead"
     elif enough > H and not is_local:
         status = "fail" if share < LOW_MERGED_SHARE else "warn"

@@ -63,7 +63,9 @@ class Connection:
     """
 
     def __init__(self, context: Context, address: Address, run: str, key: Key | None, timeout_seconds: float) -> None:
-        self.address, self.run, self.timeout_seconds = address, run, timeout_seconds
+        self.address = address
+        self.run = run
+        self.timeout_seconds = timeout_seconds
         self.round_trips: dict[Plane, list[float]] = {plane: [] for plane in Plane}
         self.broker_version: Version | None = None
         self.runs: dict[str, SyncerHeartbeat | Version] = {}

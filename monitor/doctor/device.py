@@ -42,7 +42,8 @@ from ...learner.state.mailbox import Arrival, Joined, Mailbox
 from .checks import Check
 
 SESSION_SECONDS = 120
-TERM, FRAGMENTS = 1, 3
+TERM = 1
+FRAGMENTS = 3
 """The simulated run's leader term (TERM) and fragment count (FRAGMENTS). Three force the reuse of a staging buffer."""
 
 
@@ -132,10 +133,13 @@ class _Learner:
     def __init__(self, settings: RunSettings, device: torch.device, public_device: torch.device) -> None:
         # Mixed dtypes, and sizes that leave holes between the tensors of a fragment.
         layers = [nn.Linear(97, 101, dtype=dtype) for dtype in 2 * (torch.float32, torch.bfloat16, torch.float16)]
-        self.model, self.device, self.settings = nn.Sequential(*layers).to(device), device, settings
+        self.model = nn.Sequential(*layers).to(device)
+        self.device = device
+        self.settings = settings
         self.plan = balanced_plan(layout_of(self.model), FRAGMENTS)
         self.me = Identity(run=settings.run, name="doctor", incarnation=1, layout=self.plan.layout)
-        self.mailbox, self.counters = Mailbox(), Counters(self.me.who, self.plan.P)
+        self.mailbox = Mailbox()
+        self.counters = Counters(self.me.who, self.plan.P)
         self.public = PublicModel(self.plan, settings.codec_down, TERM, device=public_device)
         self.local = LocalModel(self.model, self.plan, public_device=public_device)
         codec = CODECS[settings.codec_up]
@@ -164,7 +168,8 @@ class _Learner:
 
         Returns the name of the first result that differs from the CPU reference, or '' if all match.
         """
-        index, run = fragment.index, self.settings.run
+        index = fragment.index
+        run = self.settings.run
         theta, later = (cast_through(fragment, anchor + 0.01 * self._random(fragment)) for _ in range(2))
         first_step, second_step = theta.to(self.device), later.to(self.device)
         self._step(fragment, first_step)

@@ -46,7 +46,8 @@ def diagnose(
     check_bounds("timeout_seconds", timeout_seconds, above=0)
     if run:
         check_name("--run", run)
-    addresses, held = Address.parse_list(brokers), held_key(key)
+    addresses = Address.parse_list(brokers)
+    held = held_key(key)
     run = run_of(held, run, key)
     check_sockets("diloco doctor", 4 * len(addresses), contexts=len(addresses), threads=len(addresses))
 

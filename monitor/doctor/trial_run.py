@@ -40,7 +40,9 @@ def local_hub() -> Iterator[str]:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    address, run, log = f"tcp://127.0.0.1:{port}", SETTINGS.run, get_logger("syncer")
+    address = f"tcp://127.0.0.1:{port}"
+    run = SETTINGS.run
+    log = get_logger("syncer")
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory())) / "global"
         broker = Broker(BrokerConfig(port=port))

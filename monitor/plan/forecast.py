@@ -240,7 +240,8 @@ class _Prediction:
     """Predicts the duration, merged shares, traffic and problems of a run of `setup` with the sync interval H."""
 
     def __init__(self, setup: _Setup, H: int) -> None:
-        self._setup, self.H = setup, H
+        self._setup = setup
+        self.H = H
         self.P = min(setup.settings.default_fragments, setup.tensors, MAX_FRAGMENTS)
         self.needed_up = setup.delta_bytes / (H * setup.step_seconds)
         self.needed_down = setup.update_bytes / (H * setup.step_seconds)
@@ -303,7 +304,8 @@ class _Prediction:
         return max(awaited, min(transits) + max_transit_steps(settings, self.H))
 
     def _merged_share(self, learner: _Learner) -> float:
-        setup, cost = self._setup, self._costs[learner]
+        setup = self._setup
+        cost = self._costs[learner]
         if self._transit_steps(learner) > self._max_transit:
             return 0.0
         share = merged_share(setup.settings, self.H, cost.delay(self.P), cost.upload, cost.step)
@@ -318,7 +320,8 @@ class _Prediction:
     def of_learner(self, learner: _Learner) -> MachineForecast:
         if not self._takes_part(learner):
             return MachineForecast(name=learner.name, step_seconds=learner.step_seconds)
-        setup, join = self._setup, self._join_seconds(learner, self.needed_down)
+        setup = self._setup
+        join = self._join_seconds(learner, self.needed_down)
         rejoins = self.training_seconds // (learner.life_seconds + join)
         cycles = setup.settings.steps / self.H
         bytes_up = min(cycles * setup.delta_bytes, learner.up * self.training_seconds) + rejoins * setup.delta_bytes
@@ -334,7 +337,8 @@ class _Prediction:
         )
 
     def problems(self) -> Iterator[str]:
-        setup, H = self._setup, self.H
+        setup = self._setup
+        H = self.H
         if len(setup.learners) > 1 and setup.settings.steps < MIN_CYCLES * H:
             yield (
                 f"--steps {setup.settings.steps} allows fewer than {MIN_CYCLES} cycles at --sync-every {H}, "
@@ -348,9 +352,11 @@ class _Prediction:
         if self._slowdown > NOTABLE_SLOWDOWN:
             is_upload_limited = self._upload_steps > max(H, setup.receiving_steps, setup.merging_steps)
             alternative = ", or use faster links" if is_upload_limited else self._how_to_sustain(H)
-            cause, remedy = "transfers or merges", f"raise --sync-every{alternative}"
+            cause = "transfers or merges"
+            remedy = f"raise --sync-every{alternative}"
             if self._preemption_slowdown() > self._transfer_slowdown():
-                cause, remedy = "preempted machines to rejoin", "add a machine that is not preempted"
+                cause = "preempted machines to rejoin"
+                remedy = "add a machine that is not preempted"
             yield f"rounds wait for {cause}, which makes the run at least {self._slowdown:.1f} times as long; {remedy}"
         for learner in setup.learners:
             if problem := self._problem_of(learner):
@@ -373,7 +379,8 @@ class _Prediction:
         return ", or use faster links" if any(setup.sync_every_for(m) > H for m in limited) else ""
 
     def _problem_of_merges(self) -> str:
-        setup, enough = self._setup, self._setup.sync_every_for_syncer()
+        setup = self._setup
+        enough = self._setup.sync_every_for_syncer()
         raises_interval = setup.settings.adapts and USUAL_SYNC_EVERY < self.H <= enough
         is_overloaded = not setup.settings.adapts and enough > self.H
         if not (raises_interval or is_overloaded):
@@ -387,7 +394,8 @@ class _Prediction:
         if learner not in self._costs:
             rates = f"{bit_rate(mbit(learner.down))}, but the run's updates need {bit_rate(mbit(self.needed_down))}"
             return f"cannot join: its downlink delivers {rates}; {remedy}"
-        join, share = self._join_seconds(learner, self.needed_down), self._merged_share(learner)
+        join = self._join_seconds(learner, self.needed_down)
+        share = self._merged_share(learner)
         if self._late_seconds(learner) > self.training_seconds / 2:
             return f"takes {rounded_time(join)} to join, in a run of {rounded_time(self.training_seconds)}; {remedy}"
         if learner.life_seconds < join:
@@ -399,7 +407,8 @@ class _Prediction:
         return "" if share >= LOW_MERGED_SHARE else f"loses {1 - share:.0%} of its work: {self._loss_cause(learner)}"
 
     def _loss_cause(self, learner: _Learner) -> str:
-        enough, slowdown = self._setup.sync_every_for(learner), self._costs[learner].step
+        enough = self._setup.sync_every_for(learner)
+        slowdown = self._costs[learner].step
         step_needs_more_than_link = sync_every_for_uplink(0, slowdown) > max(self.H, enough)
         if slowdown > 1 and step_needs_more_than_link:
             return f"each of its steps takes {slowdown:.1f} global steps; reduce its batch size"

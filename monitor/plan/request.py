@@ -12,7 +12,8 @@ MAX_VALUE = 10**6
 """Upper bound of every number that describes a machine."""
 NEAR_RTT_MS = 2.0
 """Round-trip time of a machine on the broker's network."""
-MERGE_NS, FLATTEN_NS = 4.0, 11.0
+MERGE_NS = 4.0
+FLATTEN_NS = 11.0
 """CPU nanoseconds per parameter to merge four int4 deltas, with the outer step and the encoding, and to flatten the
 result. These are rough figures, which vary with the matrices and the processor (docs/method/performance.md)."""
 
@@ -37,7 +38,8 @@ def parse_machines(text: str, learners: int) -> dict[int, Machine]:
         number, _, pairs = entry.partition(":")
         try:
             values = {key: float(value) for key, _, value in (pair.partition("=") for pair in pairs.split(","))}
-            index, machine = int(number), Machine(**values)
+            index = int(number)
+            machine = Machine(**values)
         except (ValueError, TypeError):
             raise SettingError(
                 f"cannot read {entry!r} in --machines; write NUMBER:KEY=VALUE,... with the keys "

@@ -36,7 +36,8 @@ CANCELLED = 1e-6
 """If the weighted mean of a tensor's normalized deltas is shorter than this, their directions cancel out, and the plain
 weighted mean replaces radial-directional averaging.
 """
-MIN_STEP_SCALE, MAX_STEP_SCALE = 1.05, 1.2
+MIN_STEP_SCALE = 1.05
+MAX_STEP_SCALE = 1.2
 """Bounds of the factor by which `step_scale` lengthens a merged delta. A factor below MIN_STEP_SCALE is noise, and
 becomes 1. One above MAX_STEP_SCALE is untested, and is capped.
 """
@@ -148,7 +149,8 @@ def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:
     """
     norms = np.sqrt(np.diagonal(products, axis1=1, axis2=2))
     units = np.divide(shares, norms, out=np.zeros_like(norms), where=norms > 0)
-    radius, square = np.zeros(len(products)), np.zeros(len(products))
+    radius = np.zeros(len(products))
+    square = np.zeros(len(products))
     for i in range(len(shares)):
         radius += shares[i] * norms[:, i]
         for j in range(len(shares)):

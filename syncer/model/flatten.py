@@ -36,7 +36,9 @@ LORA_EXPONENT = 0.43
 """A LoRA factor's merged delta is multiplied by the flattening gain to this power (a gain of 2.2 gives 1.4), because
 the adapter is a product of two factors.
 """
-REFERENCE_LEARNERS, MAX_LEARNERS, GAIN_EXPONENT = 4, 8, 0.4
+REFERENCE_LEARNERS = 4
+MAX_LEARNERS = 8
+GAIN_EXPONENT = 0.4
 """The flattening gain scales with (learners / REFERENCE_LEARNERS) ** GAIN_EXPONENT, up to MAX_LEARNERS. The best gains
 were about 1.7, 2.2 and 3 with two, four and eight learners. More learners have not been tried."""
 LONG_DELTA_STEPS = 96
@@ -69,7 +71,8 @@ def flatten_update(fragment: Fragment, delta: Tensor, gain: float, pool: Executo
     """
     matrices: list[Tensor] = []
     for span in fragment.spans:
-        update, method = delta[span.offset : span.stop].view(span.shape), span.tensor.merge
+        update = delta[span.offset : span.stop].view(span.shape)
+        method = span.tensor.merge
         if method == "lora":
             update.mul_(max(1.0, gain) ** LORA_EXPONENT)
         elif method == "hidden":

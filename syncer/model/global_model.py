@@ -105,7 +105,8 @@ class GlobalModel:
             }
             for vector, kept in zip(self.public, snapshot.optimizer_state, strict=True)
         ]
-        self._digests, self._version_digests = [""] * plan.P, [""] * plan.P
+        self._digests = [""] * plan.P
+        self._version_digests = [""] * plan.P
         """For each fragment, the cached hash of its values (`_digests`) and the hash that identifies its version
         (`_version_digests`); '' if not computed yet. For version 0 they are equal.
         """
@@ -205,7 +206,9 @@ class GlobalModel:
         Raises:
             MergeFailed: The result is not finite in f32 or in the parameters' dtypes.
         """
-        part, version, old = self.plan.fragments[fragment], self.versions[fragment], self.public[fragment]
+        part = self.plan.fragments[fragment]
+        version = self.versions[fragment]
+        old = self.public[fragment]
         optimizer = Replacement(lr=1.0, momentum=0.0) if part.is_averaged else self.outer_optimizer
         codec = CODECS[part.codec(self.settings.codec_down)]
         scale = 1.0 if part.is_averaged else scale
@@ -239,7 +242,8 @@ class GlobalModel:
         The public fragment is exact. The residual becomes zero: the old one is part of this step already, and the new
         one is not logged.
         """
-        version, old = self.versions[fragment], self.public[fragment]
+        version = self.versions[fragment]
+        old = self.public[fragment]
         step = payload_tensor(payload, torch.device("cpu"))
         new = CODECS[codec].apply_step(old, step)
         state = self.optimizer_state[fragment]
@@ -320,7 +324,8 @@ class GlobalModel:
     def _publish(self, fragment: int, version: int, public: Tensor, digest_: str) -> None:
         self.versions[fragment] = version
         self.public[fragment] = public
-        self._digests[fragment], self._version_digests[fragment] = "", digest_
+        self._digests[fragment] = ""
+        self._version_digests[fragment] = digest_
         if self._codec_up.needs_anchor:
             anchors = self._anchors[fragment]
             anchors[version] = public

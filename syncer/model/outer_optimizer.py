@@ -110,9 +110,11 @@ class Nesterov(OuterOptimizer):
         With an f64 delta, lr 1 and no momentum, this reproduces a single learner's parameters exactly. The `alpha`
         arguments of torch are avoided because some CPUs would fuse them and round differently.
         """
-        target, new = torch.empty_like(start), {name: torch.empty_like(old) for name, old in state.items()}
+        target = torch.empty_like(start)
+        new = {name: torch.empty_like(old) for name, old in state.items()}
         for part in slabs(start):
-            step, begin = delta[part], start[part].to(delta.dtype)
+            step = delta[part]
+            begin = start[part].to(delta.dtype)
             if self.momentum or state:  # keep the buffer at momentum 0 too, in case momentum rises later
                 velocity = state["momentum"][part].to(delta.dtype).mul(self.momentum).add_(step)
                 new["momentum"][part] = velocity
@@ -149,10 +151,12 @@ class Nesterov(OuterOptimizer):
                 f"the fragment has {len(public)} elements, but its residual, delta or momentum has a different length"
             )
         payload = new_vector(codec.most_bytes(len(public)), torch.uint8)
-        new, tops = new_vector(len(public)), torch.empty(len(public) // ALIGN, dtype=torch.int32, device="cpu")
+        new = new_vector(len(public))
+        tops = torch.empty(len(public) // ALIGN, dtype=torch.int32, device="cpu")
         old_velocity = state["momentum"] if self.momentum or state else public[:0]
         velocity = new_vector(len(old_velocity))
-        given, results = (public, residual, delta, old_velocity), (velocity, payload, new, tops)
+        given = (public, residual, delta, old_velocity)
+        results = (velocity, payload, new, tops)
         arguments = (*(each.numpy() for each in given), self.lr, self.momentum, *(each.numpy() for each in results))
         pairs = even_cuts((len(tops) + 1) // 2)
         run_tasks(lambda begin, end: int4.check(int4.nesterov_step(*arguments, begin, end)), pairs, pool)

@@ -49,7 +49,8 @@ MERGE_VECTORS = 6
 """Each running merge reserves working memory for this many f32 copies of the largest fragment."""
 INCOMING_SHARE = 1 / 8
 """The share of the memory budget for deltas that are still arriving. Further ones are collected in files."""
-RETRY_SECONDS, WARN_SECONDS = 0.5, 60.0
+RETRY_SECONDS = 0.5
+WARN_SECONDS = 60.0
 
 
 class SpillAborted(DilocoError):
@@ -60,7 +61,9 @@ class _Budget:
     """Accounts for the tensors that stay in memory and for the merges in flight."""
 
     def __init__(self, directory: Path, limit_bytes: float, stopped: Callable[[], bool]) -> None:
-        self.directory, self.limit_bytes, self.stopped = directory, limit_bytes, stopped
+        self.directory = directory
+        self.limit_bytes = limit_bytes
+        self.stopped = stopped
         self.changed = threading.Condition()
         self.merges = self.largest_bytes = self._resident_bytes = 0
         self._freed: SimpleQueue[int] = SimpleQueue()  # finalizers can run anywhere, so they must not take a lock
@@ -135,7 +138,8 @@ def keep(tensor: Tensor) -> Tensor:
         SpillAborted: The syncer was stopped during the retries.
 
     """
-    budget, warn_at = _budget, 0.0
+    budget = _budget
+    warn_at = 0.0
     while not budget.admit(tensor):
         try:
             tensor = _spilled(tensor, budget.directory)
@@ -233,13 +237,15 @@ class SpillFile:
         if shutil.disk_usage(directory).free < size:  # so that retries do not take the last space from the log
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         with tempfile.TemporaryFile(dir=directory) as file:
-            self._descriptor, self._size = os.dup(file.fileno()), size
+            self._descriptor = os.dup(file.fileno())
+            self._size = size
         weakref.finalize(self, _close, self._descriptor).atexit = False
 
     def write(self, offset: int, content: memoryview) -> None:
         while content:
             written = os.pwrite(self._descriptor, content, offset)
-            offset, content = offset + written, content[written:]
+            offset = offset + written
+            content = content[written:]
 
     def map(self, dtype: torch.dtype) -> Tensor:
         os.close(os.dup(self._descriptor))  # network file systems report a failed write on close
@@ -269,12 +275,14 @@ def _unmap_queue() -> SimpleQueue[mmap.mmap]:
 
 def check_capacity(plan: Plan, copies: int, directory: Path, memory_gb: float) -> None:
     """Raise SettingError if `copies` f32 copies of the model cannot be held and merged. Allocates nothing."""
-    model, limit = f"a model of {plan.parameters:,} parameters", usable_memory_bytes()
+    model = f"a model of {plan.parameters:,} parameters"
+    limit = usable_memory_bytes()
     state = copies * 4 * sum(fragment.length for fragment in plan.fragments)
     needed = copies * 4 * plan.longest + plan.layout.static_bytes
     advice = "raise --fragments, or give its machine or container more memory"
     if is_tmpfs := is_memory_backed(directory):
-        needed, advice = needed + state, _on_tmpfs(directory)
+        needed = needed + state
+        advice = _on_tmpfs(directory)
     if needed > limit:
         raise SettingError(
             f"{model} needs at least {units.size(needed)} of memory, but the syncer is limited to "

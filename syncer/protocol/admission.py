@@ -66,8 +66,11 @@ class Admission:
     """Decides who may join the run, and adds the admitted learners to its rounds."""
 
     def __init__(self, leader: Leader, plan: Plan, rounds: Rounds) -> None:
-        self._leader, self._config, self._actions = leader, leader.config, leader.actions
-        self._plan, self._rounds = plan, rounds
+        self._leader = leader
+        self._config = leader.config
+        self._actions = leader.actions
+        self._plan = plan
+        self._rounds = rounds
         self.gate = StartGate(leader.config, leader.actions)
         self.rerun_refusal = ""
         """If the run had finished before its hub started, the error for learners that did not take part in it."""

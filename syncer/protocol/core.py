@@ -100,9 +100,14 @@ class SyncerCore:
         unix_offset: float = 0.0,
     ) -> None:
         config = leader.config
-        self.leader, self.rounds, self.store = leader, rounds, store
-        self.config, self.settings = config, config.settings
-        self.actions, self.status, self.health = leader.actions, leader.status, leader.health
+        self.leader = leader
+        self.rounds = rounds
+        self.store = store
+        self.config = config
+        self.settings = config.settings
+        self.actions = leader.actions
+        self.status = leader.status
+        self.health = leader.health
         self.steps = 0 if config.open_length else config.settings.steps
         """The run's length in global steps; 0 until the first learner has determined it."""
         self.loss_should_fall: bool | None = None
@@ -203,10 +208,8 @@ class SyncerCore:
         if (since := self.end_of_run.dismissed_at) is None:
             return
         # A learner whose upload fills a thin link can seem lost for a few seconds.
-        members, heard_since = (
-            () if self.is_finished else self.rounds.members.by_name.values(),
-            now - STOP_SILENCE_SECONDS,
-        )
+        members = () if self.is_finished else self.rounds.members.by_name.values()
+        heard_since = now - STOP_SILENCE_SECONDS
         training = [member.who for member in members if member.state != "left" and member.heard_at >= heard_since]
         for who in (*training, *self.admission.gate.waiting):
             self.leader.ask_to_leave(who)
@@ -280,7 +283,8 @@ class SyncerCore:
     def _start(self, hellos: list[Hello], now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
         compensation = self.settings.compensation
-        length, count = run_length(hellos, compensation), len(hellos)
+        length = run_length(hellos, compensation)
+        count = len(hellos)
         self.loss_should_fall = hellos[0].loss_should_fall
         announces_length = length.steps > 0 or self.steps == 0
         job = Job.of(length, compensation)
@@ -348,7 +352,8 @@ class SyncerCore:
             raise Malformed("stranger", "not a member")
         if member.is_restored:
             return  # it was sent to the previous syncer
-        was_lost, is_returning = member.state == "lost", member.name in self.rounds.outage.returning
+        was_lost = member.state == "lost"
+        is_returning = member.name in self.rounds.outage.returning
         logged_seconds = _seconds_trained(self.rounds, member.name) if is_returning else 0.0
         if self.rounds.heartbeat(heartbeat, now) is None:  # its Goodbye has overtaken this heartbeat
             raise Malformed("stranger", "not a member")
@@ -491,7 +496,8 @@ class SyncerCore:
 
     def logged(self, number: int, now: float) -> list[PendingMerge]:
         """Handle a completed AppendLog: publish and return the merges in the now durable entry `number`."""
-        announced, merges = self.wal.durable.sync_choice, self.wal.complete(number)
+        announced = self.wal.durable.sync_choice
+        merges = self.wal.complete(number)
         if (message := self.wal.durable.sync_choice) != announced:
             self.actions.event("sync_every_chosen", sync_every=self.wal.durable.sync_every, message=message)
         for merge in merges:
@@ -502,7 +508,9 @@ class SyncerCore:
         return merges
 
     def _commit(self, merge: PendingMerge, now: float) -> None:
-        closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
+        closed = merge.closed
+        fragment = merge.result.fragment
+        log_seconds = now - merge.computed_at
         was_outage = log_seconds >= self.rounds.open.latencies.outage_seconds
         self.status.on_durable(self.rounds, closed)
         self.rounds.annotate_tape("version", round_id=closed.call.round_id, digest=merge.result.digest)
@@ -592,7 +600,8 @@ class SyncerCore:
         if not (self.settings.exclude_outliers and self.loss_should_fall):
             return
         members = self.rounds.members
-        before, names = members.excluded(), self._screen.excluded(members.by_name, self.settings.quorum, now)
+        before = members.excluded()
+        names = self._screen.excluded(members.by_name, self.settings.quorum, now)
         if names == before:
             return
         self.rounds.exclude(names, now)
@@ -652,7 +661,8 @@ class SyncerCore:
 
     def save(self, now: float) -> None:
         """Ask the syncer's loop to write a checkpoint of the current model and bookkeeping."""
-        model, step = self.store.model, self.rounds.clock.t
+        model = self.store.model
+        step = self.rounds.clock.t
         self.wal.note_checkpoint(step, now)
         bookkeeping = self._bookkeeping() | {
             "digests": [model.version_digest(p) for p in range(model.plan.P)],
@@ -682,7 +692,8 @@ class SyncerCore:
     # --- heartbeats --------------------------------------------------------------------------------------------------
     def heartbeat(self, now: float) -> SyncerHeartbeat:
         """Build the heartbeat that announces the run's state."""
-        rounds, durable = self.rounds, self.wal.durable
+        rounds = self.rounds
+        durable = self.wal.durable
         epochs: dict[str, Any] = {}
         if (shared := rounds.shared) is not None:
             epochs = {"job": shared.job, "job_state": shared.state(), "assignments": shared.assignments()}
@@ -707,7 +718,8 @@ class SyncerCore:
         )
 
     def _urgent_state(self) -> UrgentState:
-        clock, durable = self.rounds.clock, self.wal.durable
+        clock = self.rounds.clock
+        durable = self.wal.durable
         return UrgentState(
             self.steps,
             has_started=clock.round_id > 0,

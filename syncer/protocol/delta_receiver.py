@@ -25,7 +25,9 @@ class DeltaReceiver:
     """Validates and reassembles the chunks of uploaded deltas, and tells their senders which chunks are missing."""
 
     def __init__(self, leader: Leader, rounds: Rounds, store: FragmentStore) -> None:
-        self._leader, self._rounds, self._store = leader, rounds, store
+        self._leader = leader
+        self._rounds = rounds
+        self._store = store
 
     def receive(self, delta: Delta, now: float) -> None:
         """Handle a delta's chunk or end-of-upload marker. Raises Malformed if a rejection counts against the sender."""

@@ -36,7 +36,8 @@ class _Payload(Assembly):
 
     def __init__(self, identity: tuple[int, int, int], size: int, file: spill.SpillFile | None) -> None:
         super().__init__(size)
-        self.identity, self.file = identity, file
+        self.identity = identity
+        self.file = file
 
     def _store(self, message: Chunked) -> None:
         if self.file is None:

@@ -58,7 +58,9 @@ class EndOfRun:
 
     def finish(self, model_hash: str, learners: Iterable[Who], real: float, *, is_resumed: bool) -> None:
         """Start serving the saved final model to `learners`. `is_resumed`: learners may be restarting too."""
-        self.model_hash, self._finished_at, self._is_resumed = model_hash, real, is_resumed
+        self.model_hash = model_hash
+        self._finished_at = real
+        self._is_resumed = is_resumed
         self._heard_at = None
         for who in learners:
             self.wait_for(who)
@@ -132,14 +134,16 @@ def describe_missing_work(rounds: Rounds) -> str:
 
     The count is a lower bound, since a learner that was cut off has not reported its latest steps.
     """
-    silent, P = rounds.ending.missing(rounds.members), rounds.clock.schedule.P
+    silent = rounds.ending.missing(rounds.members)
+    P = rounds.clock.schedule.P
     tokens = {}
     for member in (*rounds.members.live(), *silent):
         if member.is_excluded:
             continue  # the model is better without its work, and it is reported as an outlier
         missed = [p for p in range(P) if _has_missed_last_round(rounds, member.who, p)]
         tokens[member.name] = rounds.accounts.ledger.unmerged(member.who, missed)
-    total, reported = sum(tokens.values()), rounds.accounts.ledger.total().reported
+    total = sum(tokens.values())
+    reported = rounds.accounts.ledger.total().reported
     parts = []
     if untrained := [p for p, version in enumerate(rounds.accounts.versions) if not version]:
         share = sum(rounds.sizes[p] for p in untrained) / sum(rounds.sizes)

@@ -32,7 +32,8 @@ multiple of the noise in its own and its peer's losses.
 """
 WARNING_REPORTS = 10
 """After this many high losses in a row, a learner gets a warning even if too few peers agree to exclude it."""
-HISTORY, REPORTS_PER_CYCLE = 64, 16
+HISTORY = 64
+REPORTS_PER_CYCLE = 16
 """The last HISTORY training losses of each learner are kept. At most REPORTS_PER_CYCLE are recorded per sync interval,
 so that the history covers several intervals.
 """
@@ -149,13 +150,15 @@ class LossScreen:
 
     def _judge(self, learner: Member, site: Sequence[Member], since: float) -> None:
         """Add, update or clear a learner's high-loss finding. `site` lists the oldest members on the same data."""
-        name, own = learner.name, self._histories[learner.name]
+        name = learner.name
+        own = self._histories[learner.name]
         others = [member.name for member in site if member.name != name and member.is_present]
         peers = {peer: self._histories[peer] for peer in others if peer in self._histories}
         levels = {peer: level for peer, history in peers.items() if (level := history.level_since(since)) is not None}
         if not levels:
             return
-        loss, limits = own.losses[-1], {peer: peers[peer].limit(level) for peer, level in levels.items()}
+        loss = own.losses[-1]
+        limits = {peer: peers[peer].limit(level) for peer, level in levels.items()}
         lower = [peer for peer, level in levels.items() if level < loss]
         own.streaks = {peer: own.streaks.get(peer, _Streak()).extended(loss - limits[peer]) for peer in lower}
         accusers = [peer for peer in lower if own.is_beyond_noise(own.streaks[peer], peers[peer])]

@@ -27,7 +27,8 @@ class FragmentStore:
     """Assembles deltas and merges them into the global model. `Rounds` decides which deltas are merged, and when."""
 
     def __init__(self, model: GlobalModel, term: int) -> None:
-        self.model, self._term = model, term
+        self.model = model
+        self._term = term
         self.deltas = DeltaAssembler(model)
         self.weigher = Weigher(model.plan, model.settings)
         self.retransmissions = Retransmissions(model, term)
@@ -38,7 +39,8 @@ class FragmentStore:
     def payload_bytes(self) -> dict[str, int]:
         """The sizes that heartbeats announce: of one delta per fragment, one update per fragment, and the model."""
         model = self.model
-        fragments, settings = model.plan.fragments, model.settings
+        fragments = model.plan.fragments
+        settings = model.settings
         return {
             "delta_bytes": sum(CODECS[f.codec(settings.codec_up)].most_bytes(f.length) for f in fragments),
             "update_bytes": sum(CODECS[f.codec(settings.codec_down)].most_bytes(f.length) for f in fragments),
@@ -85,7 +87,8 @@ class FragmentStore:
 
     def update_of(self, closed: ClosedRound, result: MergeResult, t: int) -> Update:
         """Return the first chunk of the update that publishes `result` at global step `t`."""
-        settings, fragment = self.model.settings, closed.call.fragment
+        settings = self.model.settings
+        fragment = closed.call.fragment
         codec = self.model.plan.fragments[fragment].codec(settings.codec_down)
         return Update(
             run=settings.run,
@@ -108,7 +111,8 @@ class FragmentStore:
 
     def replay(self, first: Update, payload: memoryview, entry: int) -> None:
         """Apply an update from log entry `entry`. Raises Malformed unless it yields its fragment's next version."""
-        model, p = self.model, first.fragment
+        model = self.model
+        p = first.fragment
         if first.run != model.settings.run or p >= model.plan.P or first.base_version != model.versions[p]:
             raise Malformed("version", f"it holds version {first.version} of fragment {p} of run {first.run}")
         result = model.replayed(p, first.codec, payload)

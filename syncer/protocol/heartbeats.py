@@ -46,7 +46,8 @@ class HeartbeatSchedule:
             "syncer": number,
             "package": __version__,
         }
-        self._interval_seconds, self._due_at = interval_seconds, real
+        self._interval_seconds = interval_seconds
+        self._due_at = real
         self._published = UrgentState(steps=0 if config.open_length else config.settings.steps)
 
     def set_settings(self, settings: RunSettings) -> None:
@@ -73,4 +74,5 @@ class HeartbeatSchedule:
         self._due_at = real
 
     def sent(self, state: UrgentState, real: float) -> None:
-        self._published, self._due_at = state, real + self._interval_seconds
+        self._published = state
+        self._due_at = real + self._interval_seconds

@@ -101,7 +101,8 @@ class Leader:
         *,
         guard: Guard | None = None,
     ) -> None:
-        self.config, self.term = config, term
+        self.config = config
+        self.term = term
         self.actions = Actions()
         self.health = Health()
         self.guard = guard or Guard()

@@ -9,7 +9,8 @@ from ...common.net.frames import split
 from ...common.net.messages import Fetch, Keyframe, Update
 from ..model.global_model import GlobalModel
 
-MAX_REQUESTERS, MAX_PENDING_CHUNKS = 1024, 512
+MAX_REQUESTERS = 1024
+MAX_PENDING_CHUNKS = 512
 """At most MAX_REQUESTERS learners can have queued download requests, each for at most MAX_PENDING_CHUNKS chunks.
 Further requests are dropped, and learners repeat them.
 """
@@ -17,7 +18,8 @@ BATCH_CHUNKS = 16
 """Chunks served per iteration of the syncer's loop, so that requests cannot delay rounds."""
 VERSIONS_KEPT = 8
 """The number of recent updates per fragment that can be fetched. Eight int4 updates are larger than a keyframe."""
-SUPERSEDED_BYTES, CACHE_BYTES = 64 * 2**20, 256 * 2**20
+SUPERSEDED_BYTES = 64 * 2**20
+CACHE_BYTES = 256 * 2**20
 """Above SUPERSEDED_BYTES, the update cache evicts updates whose fragment has a newer version. Above CACHE_BYTES, it
 evicts current ones too. Evicted updates can still be read from the log.
 """
@@ -41,7 +43,8 @@ class Retransmissions:
     """
 
     def __init__(self, model: GlobalModel, term: int) -> None:
-        self._model, self._term = model, term
+        self._model = model
+        self._term = term
         self._cache: dict[tuple[int, int], tuple[Update, memoryview]] = {}
         """The first chunk and the whole payload of each cached update, by (fragment, version), oldest first."""
         self._cache_bytes = 0

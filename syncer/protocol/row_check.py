@@ -65,7 +65,8 @@ class RowCheck:
         has_priority = member.name == FIRST_LEARNER and all(member.joined_at <= each.joined_at for each in peers)
         refused = [member]
         if has_priority or not peers:  # without peers, a refusal would leave the run without learners
-            self._reference, self._holders = sample, [member.who]
+            self._reference = sample
+            self._holders = [member.who]
             refused = peers
         return Difference(message, refused if is_certain else [])
 
@@ -80,7 +81,9 @@ class RowCheck:
 
 def _compare(one: RowSample, other: RowSample) -> tuple[list[str], list[str]]:
     """Return the names of the columns that differ, and of those that match although they vary from row to row."""
-    differing, matching, columns = [], [], dict(other.columns)
+    differing = []
+    matching = []
+    columns = dict(other.columns)
     for name, values in dict(one.columns).items():
         pairs = [(a, b) for a, b in zip(values, columns.get(name, ()), strict=False) if a is not None and b is not None]
         varies_by_row = len({a for a, _ in pairs}) > 1

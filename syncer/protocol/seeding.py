@@ -73,7 +73,8 @@ class SeedAssembly:
     """The chunks of the initial model (version 0) that have arrived from the learner chosen to upload it."""
 
     def __init__(self, who: Who, plan: Plan, now: float) -> None:
-        self.who, self.plan = who, plan
+        self.who = who
+        self.plan = plan
         self.heard_at = self.progress_at = now
         """When the uploading learner last sent any message (`heard_at`), and a chunk (`progress_at`)."""
         self.parts = [*(VectorAssembly(f.length * 4) for f in plan.fragments), Assembly(plan.layout.static_bytes)]
@@ -122,7 +123,9 @@ class Seeding:
         """The run's initial model (version 0); None until it is complete."""
         self.source = ""
         """The name of the learner, or the path of the file, that supplied version 0."""
-        self._leader, self._config, self._read_init = leader, leader.config, read_init
+        self._leader = leader
+        self._config = leader.config
+        self._read_init = read_init
         self._state = UrgentState(steps=0 if leader.config.open_length else leader.config.settings.steps)
         self._upload: SeedAssembly | None = None
         """The partly received initial model; None while no learner is chosen to upload it."""
@@ -158,7 +161,8 @@ class Seeding:
 
     def _hello(self, hello: Hello, now: float) -> None:
         previous = self._upload
-        reply, upload = self.reply(hello, now), self._upload
+        reply = self.reply(hello, now)
+        upload = self._upload
         if reply.verdict == "seed" and upload and (init := self._complete_init(hello)):
             self._load_init(init, upload)
         elif reply.verdict == "refused":
@@ -245,7 +249,8 @@ class Seeding:
             self._leader.welcome(upload.who, Reply("refused", f"your model cannot be version 0: {error}"))
             raise
         if self._config.init is None:
-            self.model, self.source = model, upload.who[0]
+            self.model = model
+            self.source = upload.who[0]
         else:
             self._load_init(self._config.init, upload, model)
 
@@ -302,7 +307,8 @@ class Seeding:
 
     def update_status(self, now: float, real: float) -> None:
         """Replace the leader's `status.latest`, and log the advice that is due."""
-        leader, upload = self._leader, self._upload
+        leader = self._leader
+        upload = self._upload
         state = SyncerState(
             phase="stopped" if leader.ended else self._phase.value,
             start_wait="" if leader.ended else StartGate(self._config, leader.actions).status,

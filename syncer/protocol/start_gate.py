@@ -65,7 +65,8 @@ class StartGate:
 
     def __init__(self, config: SyncerConfig, actions: Actions) -> None:
         self.is_open = False
-        self._config, self._actions = config, actions
+        self._config = config
+        self._actions = actions
         self._waiting: dict[str, tuple[Hello, float]] = {}
         self._first_at = self._newest_at = 0.0
 
@@ -114,8 +115,10 @@ class StartGate:
 
     def _patience_seconds(self) -> float:
         """Return how long to delay the start for optional further learners, counted from the first arrival."""
-        config, expected = self._config, max(self._config.wait_for, self._config.learners)
-        first, count = length_of(next(iter(self._waiting.values()))[0]), len(self._waiting)
+        config = self._config
+        expected = max(self._config.wait_for, self._config.learners)
+        first = length_of(next(iter(self._waiting.values()))[0])
+        count = len(self._waiting)
         # No steps count below the quorum, so only a script that stops by itself has to wait for it.
         has_own_length = first.steps > 0 or first.in_epochs
         if count < max(expected, config.settings.quorum if has_own_length else 0):

@@ -34,7 +34,8 @@ class TimeLimit:
     """
 
     def __init__(self, max_seconds: float, unix_offset: float) -> None:
-        self.max_seconds, self._unix_offset = max_seconds, unix_offset
+        self.max_seconds = max_seconds
+        self._unix_offset = unix_offset
         self.used_seconds = 0.0
         self._reserved_seconds = SAVE_SECONDS
         self._counted_until: float | None = None
@@ -69,7 +70,8 @@ class TimeLimit:
         if self._origin is not None:
             self.advance(real)
             self.used_seconds = max(self.used_seconds, real + self._unix_offset - self._origin)
-            self._counted_until, self._origin = real, None
+            self._counted_until = real
+            self._origin = None
 
     def reserve_last_rounds(self, rounds: Rounds) -> None:
         """Update the time at which training ends, from the current speeds of the learners and their links."""
@@ -95,13 +97,15 @@ class TimeLimit:
 
     def load_json(self, state: dict[str, Any]) -> None:
         """Restore everything except the limit, which --max-time may have changed."""
-        self.used_seconds, self._origin = state["used_seconds"], state["origin"]
+        self.used_seconds = state["used_seconds"]
+        self._origin = state["origin"]
         self._reserved_seconds = state["reserved_seconds"]
 
 
 def _last_rounds_seconds(rounds: Rounds) -> float:
     """Estimate the time in which the learners finish their current steps and exchange every fragment once more."""
-    members, merging = rounds.members.awaited(), len(rounds.sizes) * rounds.open.latencies.sync.value_or_zero
+    members = rounds.members.awaited()
+    merging = len(rounds.sizes) * rounds.open.latencies.sync.value_or_zero
     seconds = []
     for member in members:
         download = member.heartbeat.download_seconds if member.heartbeat else 0.0

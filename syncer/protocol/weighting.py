@@ -25,7 +25,8 @@ FADE = 0.7
 """While most of a round's deltas are tiny, the reference size for clipping falls by this factor per round. A warm-up
 ends before that matters, but a lasting majority prevails over a learner with a wrong rate that joined first.
 """
-NEGLIGIBLE_RATIO, NEGLIGIBLE_SPEED = 1 / 500, 1e-8
+NEGLIGIBLE_RATIO = 1 / 500
+NEGLIGIBLE_SPEED = 1e-8
 """A delta does not affect the reference size for clipping if it is below NEGLIGIBLE_RATIO times that size, or if its
 RMS per step is at most NEGLIGIBLE_SPEED, which is near the rounding error of f32.
 """
@@ -80,7 +81,8 @@ def data_weights(answers: Sequence[Contribution], members: Mapping[str, Member])
     present = [member for member in members.values() if member.state == "live" or member.name in names]
     site_of = _sites(present)
     sites = [site_of.get(name, SHARED_SITE) for name in names]
-    sizes, tokens = dict.fromkeys([*sites, *site_of.values()], 0), Counter[str]()
+    sizes = dict.fromkeys([*sites, *site_of.values()], 0)
+    tokens = Counter[str]()
     for member in present:
         sizes[site_of[member.name]] = max(sizes[site_of[member.name]], member.dataset_size)
     for site, answer in zip(sites, answers, strict=True):
@@ -102,7 +104,8 @@ class Weigher:
     """Weighs the deltas of each round, and remembers the usual size of each fragment's deltas."""
 
     def __init__(self, plan: Plan, settings: RunSettings) -> None:
-        self._plan, self._settings = plan, settings
+        self._plan = plan
+        self._settings = settings
         self._usual: list[Size | None] = [None] * plan.P
         """The usual delta size of each fragment, which follows the median of its rounds; None before the first."""
         self._clipped: set[str] = set()
@@ -115,7 +118,9 @@ class Weigher:
             answers: The round's deltas, all of one fragment and with at least one step and one token.
             members: Every learner that has joined the run, by name.
         """
-        names, clips, scale = [answer.who[0] for answer in answers], [1.0] * len(answers), 1.0
+        names = [answer.who[0] for answer in answers]
+        clips = [1.0] * len(answers)
+        scale = 1.0
         is_averaged = self._plan.fragments[answers[0].fragment].is_averaged
         if self._settings.weighting == "paper":
             weights = [paper_weight(answer.tokens, answer.steps) for answer in answers]
@@ -166,7 +171,8 @@ class Weigher:
         # Medians are by count, not by weight: a learner with most of the tokens must not be its own reference.
         if usual is None:
             # Of two unlike deltas, either may be the wrong one. Without a history, trust the larger one.
-            voters, median = moving, _median(moving, median_high)
+            voters = moving
+            median = _median(moving, median_high)
             references = [median, *history]
         else:
             voters = [size for size in moving if not _is_below(size, TINY_RATIO, history)] or moving

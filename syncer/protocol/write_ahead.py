@@ -21,7 +21,9 @@ from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound
 from .fragment_store import FragmentStore
 
-MAX_ENTRIES, MAX_BYTES_PER_PARAMETER, MIN_BYTES = 1000, 16, 2**28
+MAX_ENTRIES = 1000
+MAX_BYTES_PER_PARAMETER = 16
+MIN_BYTES = 2**28
 """A checkpoint is forced once the log has grown by MAX_ENTRIES entries, or by MAX_BYTES_PER_PARAMETER bytes per model
 parameter (but at least MIN_BYTES). This bounds disk use and recovery time, regardless of --checkpoint-every.
 """
@@ -29,7 +31,8 @@ REQUEST_SECONDS = 0.25
 """A requested log entry without a merge waits until this long after the previous write began, so that learners that
 leave together share one entry.
 """
-CHECKPOINT_BYTES_PER_SECOND, MAX_CHECKPOINT_SECONDS = 2 * 10**6, 3600.0
+CHECKPOINT_BYTES_PER_SECOND = 2 * 10**6
+MAX_CHECKPOINT_SECONDS = 3600.0
 """Periodic checkpoints are spaced so that they write at most CHECKPOINT_BYTES_PER_SECOND on average, but this pause is
 capped at MAX_CHECKPOINT_SECONDS. The log makes every merge durable, so a later checkpoint loses nothing.
 """
@@ -50,7 +53,8 @@ def encode_entry(bookkeeping: Row, updates: Sequence[tuple[Update, memoryview]])
 def decode_entry(records: Records) -> tuple[Row, list[tuple[Update, memoryview]]]:
     """Parse a log entry into its bookkeeping and its updates, each as (first chunk, payload). Raises Malformed."""
     try:
-        head, updates = json.loads(bytes(records[0])), []
+        head = json.loads(bytes(records[0]))
+        updates = []
         for header, payload in zip(head["updates"], records[1:], strict=True):
             header["contributors"] = tuple(map(tuple, header["contributors"]))
             updates.append((Update(**header, **split(payload, [0])[0]), memoryview(payload)))
@@ -124,7 +128,8 @@ class WriteAhead:
         """The number of log entries, and their payload bytes, since the last checkpoint."""
         self.total_bytes = 0
         """Size of all updates that the run has logged."""
-        self._checkpoint_step, self._checkpoint_at = 0, 0.0
+        self._checkpoint_step = 0
+        self._checkpoint_at = 0.0
 
     @property
     def is_writing(self) -> bool:
@@ -145,9 +150,13 @@ class WriteAhead:
     def begin(self, rounds: Rounds, now: float) -> None:
         sizes = accumulate(len(merge.result.payload) for merge in self.waiting)
         count = max(1, sum(size <= MAX_ENTRY_BYTES for size in sizes))
-        self.writing, self.waiting, self.is_requested = self.waiting[:count], self.waiting[count:], False
-        self.receipts, self._waiting_receipts = list(self._waiting_receipts.values()), {}
-        self._in_flight, self.began_at = CriticalState.of(rounds), now
+        self.writing = self.waiting[:count]
+        self.waiting = self.waiting[count:]
+        self.is_requested = False
+        self.receipts = list(self._waiting_receipts.values())
+        self._waiting_receipts = {}
+        self._in_flight = CriticalState.of(rounds)
+        self.began_at = now
 
     def complete(self, number: int) -> list[PendingMerge]:
         """Record that the entry in flight is durable, and return its merges."""
@@ -173,7 +182,8 @@ class WriteAhead:
 
     def start_clock(self, step: int, now: float) -> None:
         """Count --checkpoint-every from this global step and time."""
-        self._checkpoint_step, self._checkpoint_at = step, now
+        self._checkpoint_step = step
+        self._checkpoint_at = now
 
     def replay(
         self, store: FragmentStore, bookkeeping: Row | None, entries: Iterable[tuple[int, Records]]
@@ -193,7 +203,8 @@ class WriteAhead:
 
         """
         if bookkeeping is not None:
-            self.position, self.total_bytes = bookkeeping["log_position"], bookkeeping.get("log_bytes", 0)
+            self.position = bookkeeping["log_position"]
+            self.total_bytes = bookkeeping.get("log_bytes", 0)
             store.model.restore_digests(bookkeeping["digests"])
             for row in bookkeeping.get("log_index", ()):
                 store.retransmissions.note_logged(*row)

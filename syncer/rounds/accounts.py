@@ -37,11 +37,13 @@ class Accounts:
 
     def book(self, merge: ClosedRound) -> None:
         """Record a merge: advance the version, count its deltas' tokens as merged, and overwritten work as lost."""
-        call, contributors = merge.call, tuple(answer.who for answer in merge.answers)
+        call = merge.call
+        contributors = tuple(answer.who for answer in merge.answers)
         for answer in merge.answers:
             self.ledger.merge(answer.who, answer.fragment, answer.tokens_from, answer.tokens_to)
         self.ledger.overwrite(call.fragment, spared=contributors if self._rebases else ())
-        self.versions[call.fragment], self.contributors[call.fragment] = call.version + 1, contributors
+        self.versions[call.fragment] = call.version + 1
+        self.contributors[call.fragment] = contributors
         self.merged_round = max(self.merged_round, call.round_id)
         if call.drains:
             self.final.add(call.fragment)

@@ -116,7 +116,8 @@ class Clock:
             self.next_interval = None
 
     def _reschedule(self, sync_every: int, sync_choice: str) -> None:
-        self.settings, self.sync_choice = _with_interval(self.settings, sync_every), sync_choice
+        self.settings = _with_interval(self.settings, sync_every)
+        self.sync_choice = sync_choice
         self.schedule = Schedule(sync_every, self.schedule.P)
 
     @property
@@ -188,7 +189,9 @@ class Clock:
     def round_opened(self, plan: RoundPlan, begins_at: float, now: float) -> None:
         """Record a newly opened round's timing. After the last fragment, apply any pending change of sync interval."""
         self._settles_at = min(self._settles_at, now + SILENCE_SECONDS)
-        self.plan, self._begins_at, self._opened_early_by = plan, begins_at, begins_at - now
+        self.plan = plan
+        self._begins_at = begins_at
+        self._opened_early_by = begins_at - now
         if self.schedule.fragment_of(self.round_id) == 0:
             self._apply_interval()
 
@@ -207,7 +210,8 @@ class Clock:
 
     def load_json(self, rows: dict[str, Any], members: Membership) -> None:
         """Restore everything except the length, which --steps may have changed."""
-        self.round_id, self.t = rows["round_id"], min(rows["t"], self.settings.steps)
+        self.round_id = rows["round_id"]
+        self.t = min(rows["t"], self.settings.steps)
         start_step, self.initial_steps = rows["start"]
         self.settings = replace(self.settings, start_step=min(start_step, self.settings.steps - 1))
         self._reschedule(*rows["interval"])

@@ -14,7 +14,8 @@ from typing import Any, Literal
 from ...common.net.messages import Who
 from .membership import Member, Membership
 
-DRAIN_SECONDS, DRAIN_ATTEMPTS = 30.0, 4
+DRAIN_SECONDS = 30.0
+DRAIN_ATTEMPTS = 4
 """At the end of a run, a fragment's final round stops waiting for a quorum of deltas after DRAIN_SECONDS, or after
 DRAIN_ATTEMPTS times the usual timeout of a request for deltas, whichever is longer.
 """
@@ -45,7 +46,10 @@ class Ending:
 
     def begin(self, now: float, early_because: str) -> None:
         """Start the run's last rounds. `early_because` says why it ends before its last step, or is ''."""
-        self.state, self.ended_early, self.ended_at, self._waiting_since = "draining", early_because, now, now
+        self.state = "draining"
+        self.ended_early = early_because
+        self.ended_at = now
+        self._waiting_since = now
 
     def note_opening(self, waiting: int, room: int, now: float) -> None:
         """Record that `waiting` last rounds have yet to open, and that up to `room` of them open now."""
@@ -63,11 +67,15 @@ class Ending:
         self.state = "drained"
 
     def stop(self, *, is_overdue: bool) -> None:
-        self.is_stopping, self.is_overdue = True, is_overdue
+        self.is_stopping = True
+        self.is_overdue = is_overdue
 
     def cancel(self) -> None:
         """Undo `begin`, so that a run that had ended continues training."""
-        self.state, self.ended_early, self.ended_at, self.unmet = "running", "", math.inf, set()
+        self.state = "running"
+        self.ended_early = ""
+        self.ended_at = math.inf
+        self.unmet = set()
 
     def missing(self, members: Membership) -> list[Member]:
         """Return the learners that fell silent shortly before the last rounds, or during them. They may return."""
@@ -87,5 +95,7 @@ class Ending:
 
     def load_json(self, saved: dict[str, Any], now: float) -> None:
         """Continue the last rounds of a previous syncer. Their wait begins once the learners are back."""
-        self.state, self.ended_at = "draining", now
-        self.ended_early, self.unmet = saved["ended_early"], set(saved["unmet"])
+        self.state = "draining"
+        self.ended_at = now
+        self.ended_early = saved["ended_early"]
+        self.unmet = set(saved["unmet"])

@@ -84,7 +84,8 @@ class Uplink:
         self._link.record_round_trip(seconds)
 
     def record_call(self, round_id: int, at: float, parameters: int) -> None:
-        self._pending[round_id], self.last_call_at = (at, parameters), at
+        self._pending[round_id] = (at, parameters)
+        self.last_call_at = at
         if len(self._pending) > PENDING_CALLS:
             del self._pending[next(iter(self._pending))]
 
@@ -134,7 +135,8 @@ class StepRate:
     def record(self, steps: int, now: float) -> None:
         """Record a heartbeat's step counter. An interval that is too short or has no step is joined to the next."""
         if self._last is not None:
-            seconds, done = now - self._last[0], steps - self._last[1]
+            seconds = now - self._last[0]
+            done = steps - self._last[1]
             if done <= 0:
                 return  # a step may take longer than a heartbeat interval
             if seconds < HEARTBEAT_SECONDS / 2:

@@ -11,7 +11,8 @@ from statistics import median_low
 
 from ...common.numerics import Ema
 
-OUTAGE_SECONDS, OUTAGE_LATENCIES = 3.0, 3
+OUTAGE_SECONDS = 3.0
+OUTAGE_LATENCIES = 3
 """A log write counts as a storage outage once it takes OUTAGE_SECONDS, and OUTAGE_LATENCIES times as long as usual."""
 
 

@@ -41,7 +41,8 @@ MIN_GAIN = 1.02
 """The sync interval changes only if the new one scores this many times as high, so that noise cannot make it flip."""
 TOLERANCE = 1.2
 """The current sync interval is kept for links that need up to this multiple of it. Their headroom covers that."""
-RAISE_SECONDS, LOWER_SECONDS = 3.0, 10.0
+RAISE_SECONDS = 3.0
+LOWER_SECONDS = 10.0
 """The sync interval is raised once a longer one has been the best choice for RAISE_SECONDS, and lowered after at least
 LOWER_SECONDS. Raising is more urgent, because an overloaded link loses work.
 """
@@ -122,7 +123,8 @@ def choose_sync_every(
         The choice. It exceeds the run's length only if the syncer, or the links that every round waits for, require
         that.
     """
-    weights, adopt = [learner.weight for learner in learners], settings.adopt
+    weights = [learner.weight for learner in learners]
+    adopt = settings.adopt
     needs = [max(each.min_sync_every, each.delay(fragments)) for each in learners]
     # A lone learner has nothing to learn from frequent merges. But a short job could be over before a long cycle has
     # ended and H can fall for a learner that joins.
@@ -155,7 +157,8 @@ def choose_sync_every(
     near_current = [each for each in (*candidates, current) if current <= each <= tolerated]
     is_sustainable = TOLERANCE * current >= candidates[0]
     if is_sustainable and value(H) < MIN_GAIN * max(map(value, near_current)):
-        H, served = current, shares_at(max(near_current, key=value))
+        H = current
+        served = shares_at(max(near_current, key=value))
     else:
         served = shares_at(H)
 
@@ -218,21 +221,28 @@ class IntervalController:
             settings: The run's settings, with its length and an adaptive `sync_every`.
             now: The time in seconds.
         """
-        H, choice = rounds.clock.schedule.H, _measured_choice(rounds, settings)
+        H = rounds.clock.schedule.H
+        choice = _measured_choice(rounds, settings)
         if choice is None:
             self._request = None
             return None
         if choice.sync_every > H:
-            request, patience = (H, "raise", ""), RAISE_SECONDS
+            request = (H, "raise", "")
+            patience = RAISE_SECONDS
         elif choice.sync_every < H and not rounds.clock.sync_choice:
-            request, patience = (H, "lower", ""), RAISE_SECONDS  # the initial H was only a guess
+            request = (H, "lower", "")
+            patience = RAISE_SECONDS  # the initial H was only a guess
         elif choice.sync_every < H:
             # The learner that H was raised for may only have been preempted, so wait for about a cycle.
-            request, patience = (H, "lower", ""), max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
+            request = (H, "lower", "")
+            patience = max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
         else:
-            request, patience = (H, "keep", choice.reason), _seconds_to_confirm(rounds.clock)
+            request = (H, "keep", choice.reason)
+            patience = _seconds_to_confirm(rounds.clock)
         if request != self._request:
-            self._request, self._since, self._smallest = request, now, choice
+            self._request = request
+            self._since = now
+            self._smallest = choice
         if now - self._since < patience:
             self._smallest = min(choice, self._smallest, key=lambda each: abs(each.sync_every - H))
             return None
@@ -253,7 +263,8 @@ def _seconds_to_confirm(clock: Clock) -> float:
 
 def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
     """Choose the sync interval from the run's current measurements. Return None if no choice can be made now."""
-    step, P = rounds.step_seconds, rounds.clock.schedule.P
+    step = rounds.step_seconds
+    P = rounds.clock.schedule.P
     if not rounds.is_running:
         return None  # no further cycle follows
     if rounds.outage.returning:
@@ -264,7 +275,8 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
     measured = [member for member in rounds.members.training() if _affects_interval(member, shortest_cycle)]
     if len(measured) < settings.quorum:
         return None
-    merge_seconds, log_seconds = rounds.open.latencies.sync.value_or_zero, rounds.open.latencies.log_seconds
+    merge_seconds = rounds.open.latencies.sync.value_or_zero
+    log_seconds = rounds.open.latencies.log_seconds
     choice = choose_sync_every(
         _costs(rounds, measured, merge_seconds + log_seconds),
         settings,
@@ -291,9 +303,11 @@ def _affects_interval(member: Member, cycle_seconds: float) -> bool:
 
 def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> list[LearnerCost]:
     """Return each learner's step and transfer times. Until measured, its speed is typical and its link symmetric."""
-    step, training = rounds.step_seconds, [member for member in members if member.step_seconds]
+    step = rounds.step_seconds
+    training = [member for member in members if member.step_seconds]
     weights = dict(zip((member.name for member in training), compute_weights(training), strict=True))
-    typical_weight, costs = median_low(weights.values() or [1.0]), []
+    typical_weight = median_low(weights.values() or [1.0])
+    costs = []
     for member in members:
         download = member.download_seconds
         upload = member.link.upload_seconds(sum(rounds.sizes)) if member.link.has_uploads else download

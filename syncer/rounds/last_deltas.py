@@ -8,7 +8,9 @@ from ...common.config import RunSettings
 from .accounts import Accounts
 from .types import Contribution
 
-MAX_HELD, MIN_HELD, HELD_DECODED_BYTES = 16, 2, 4 * 10**9
+MAX_HELD = 16
+MIN_HELD = 2
+HELD_DECODED_BYTES = 4 * 10**9
 """Each fragment holds up to MAX_HELD deltas of leaving learners. With codecs other than int4, they are held as f32, so
 the limit falls to the number of model copies that fit in HELD_DECODED_BYTES, but not below MIN_HELD. There is always
 room for a quorum.

@@ -74,9 +74,12 @@ def plan_round(
     """
     if not settings.max_lead:
         return RoundPlan()  # as in the paper, everyone is called at once
-    P, size, largest = len(sizes), sizes[round_id % len(sizes)], max(sizes)
+    P = len(sizes)
+    size = sizes[round_id % len(sizes)]
+    largest = max(sizes)
     cycle = settings.sync_every * step
-    longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
+    longest = settings.max_lead * cycle
+    resolution = RESOLUTION_STEPS * step
 
     def rounded(seconds: float) -> float:
         return round(seconds / resolution) * resolution
@@ -90,7 +93,8 @@ def plan_round(
     # If every round needs every learner, none can skip a fragment, and the limit on open rounds paces the run.
     may_skip = len(members) > settings.quorum
     for member, own_response in zip(members, responses, strict=True):
-        link, lead = member.link, own_response - response
+        link = member.link
+        lead = own_response - response
         is_too_slow = lead > longest + resolution
         if is_too_slow or _is_unresponsive(member, round_id, own_response):
             plan.optional.add(member.who)
@@ -187,7 +191,8 @@ def _backlog(
     Example: rounds are 1 s apart, and the next two uploads take 1.5 s each. Each overruns its interval by 0.5 s, so
     this one must end 1 s early for both to be in time.
     """
-    backlog, P = 0.0, len(sizes)
+    backlog = 0.0
+    P = len(sizes)
     for later in range(round_id + math.ceil(longest / interval), round_id, -1):
         upload = member.link.upload_seconds(sizes[later % P])
         if upload <= longest and _in_subset(later, P, share):

@@ -174,7 +174,8 @@ class Ledger:
         return self._open[who]
 
     def _sum(self, counters: _TokenCounters, *, ended: bool = False) -> TokenAccount:
-        weights, whole = self._parameters, sum(self._parameters)
+        weights = self._parameters
+        whole = sum(self._parameters)
         merged = sum(n * m for n, m in zip(weights, counters.merged, strict=True)) // whole
         waiting = sum(n * counters.pending(p) for p, n in enumerate(weights)) // whole
         pending = 0 if ended else waiting

@@ -12,7 +12,8 @@ from typing import Any
 
 from .membership import Member, Membership
 
-PACER_TOLERANCE, PACER_SECONDS = 1.5, 3.0
+PACER_TOLERANCE = 1.5
+PACER_SECONDS = 3.0
 """The learner whose steps count as global steps (the pacer) is replaced once another's step time has been closer to the
 typical one, by a factor of PACER_TOLERANCE, for PACER_SECONDS. A pause inflates step times briefly, and each handover
 can miscount a step or two.
@@ -37,7 +38,8 @@ class Pacing:
         return self.pacer is not None and self.pacer.state in ("left", "lost")
 
     def start_counting(self, initial_learners: int, passes_per_step: float) -> None:
-        self.initial_learners, self.passes_per_step = initial_learners, passes_per_step
+        self.initial_learners = initial_learners
+        self.passes_per_step = passes_per_step
 
     def choose(self, members: Membership, quorum: int, now: float, *, is_recovering: bool) -> None:
         """Choose the learner whose steps count as global steps (the pacer).

@@ -102,19 +102,24 @@ State = Literal["live", "stalled", "lost", "left", "gone"]
 SILENCE_SECONDS = SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 STALL_FACTOR = 10
 """A learner is stalled after this many of its usual step times without a step, but not before SILENCE_SECONDS."""
-PACE_FACTOR, SPARE_STEPS = 2, 2
+PACE_FACTOR = 2
+SPARE_STEPS = 2
 """A delta's token count is plausible if, since its last heartbeat, the learner would have had to work at most
 PACE_FACTOR times as fast as it reported, plus SPARE_STEPS steps.
 """
 MAX_WEIGHT = 16
 """Limit of a learner's weight in timing decisions, as a multiple of the median weight."""
-STEP_SECONDS_FLOOR, UNCONFIRMED_STEP_SECONDS, MAX_RTT_SECONDS = 1e-6, 1e-3, 30.0
+STEP_SECONDS_FLOOR = 1e-6
+UNCONFIRMED_STEP_SECONDS = 1e-3
+MAX_RTT_SECONDS = 30.0
 """Guards against false timings. Every step time is raised to STEP_SECONDS_FLOOR, and one that step counts have not
 confirmed yet to as much as UNCONFIRMED_STEP_SECONDS. Round trips above MAX_RTT_SECONDS are ignored.
 """
 MAX_WAITING = 256
 """Maximum number of processes that are tracked while they wait to join."""
-SHARED_SITE, PRIVATE_SITE, HASH_SITE = "", "private/", "hash/"
+SHARED_SITE = ""
+PRIVATE_SITE = "private/"
+HASH_SITE = "hash/"
 """The forms of `Member.site`, a dataset's ID: SHARED_SITE, PRIVATE_SITE + learner name, or HASH_SITE + data hash."""
 
 
@@ -289,7 +294,8 @@ class Member:
         """Record a reset of this learner and return True, unless the previous one was less than RESET_SECONDS ago."""
         if now - self.reset_at < RESET_SECONDS:
             return False
-        self.rejected_in_a_row, self.reset_at = 0, now
+        self.rejected_in_a_row = 0
+        self.reset_at = now
         return True
 
     @property
@@ -408,9 +414,11 @@ class Membership:
         if member is None:
             member = self.by_name[name] = Member(name, incarnation, joined_at=now, heard_at=now)
             return member
-        member.heard_at, member.state = now, "live"
+        member.heard_at = now
+        member.state = "live"
         if member.is_restored:
-            member.joined_at, member.is_restored = now, False
+            member.joined_at = now
+            member.is_restored = False
         return member
 
     def heartbeat(self, heartbeat: LearnerHeartbeat, now: float) -> Member | None:
@@ -421,7 +429,8 @@ class Membership:
         if heartbeat.tokens < member.tokens or heartbeat.local_steps < member.local_steps:
             return member  # counters never decrease, so a newer heartbeat has overtaken this one
         was_idle = member.is_idle
-        member.heartbeat, member.heard_at = heartbeat, now
+        member.heartbeat = heartbeat
+        member.heard_at = now
         member.state = "stalled" if _is_stalled(heartbeat) else "live"
         member.leaving |= heartbeat.leaving
         self.counters.report(heartbeat)

@@ -70,9 +70,13 @@ class OpenRounds:
         """The open round of each fragment that has one, by fragment index."""
         self.last_deltas = HeldLastDeltas(clock.settings, parameters, accounts)
         self.latencies = Latencies()
-        self._parameters, self._quorum = parameters, clock.settings.quorum
-        self._members, self._clock, self._accounts = members, clock, accounts
-        self._ending, self._outage = ending, outage
+        self._parameters = parameters
+        self._quorum = clock.settings.quorum
+        self._members = members
+        self._clock = clock
+        self._accounts = accounts
+        self._ending = ending
+        self._outage = outage
         self.tau = clock.settings.resolved_overlap(len(parameters))
 
     def accepting(self) -> list[OpenCall]:
@@ -101,7 +105,8 @@ class OpenRounds:
             return False  # its next round needs the version that the open one produces
         if not self.free_calls:
             return False
-        clock, plan = self._clock, self._clock.plan
+        clock = self._clock
+        plan = self._clock.plan
         tau = math.ceil(self.tau / min(1.0, clock.schedule.steps_between))  # if P > H, several rounds share a step
         transit = max(plan.transit, plan.response - clock.step_seconds)  # tau already allows for one typical step
         expected_delay = plan.horizon + transit + self.latencies.hidden_log.value_or_zero
@@ -176,7 +181,8 @@ class OpenRounds:
         called = {member.who for member in self._members.awaited()} - call.plan.skipped
         if len(called | {answer.who for answer in self._included(call.answers.values())}) < self._quorum:
             # Learners that the plan relied on are gone, so call everyone else now.
-            call.plan, call.deferred = RoundPlan(), dict.fromkeys(call.deferred, now)
+            call.plan = RoundPlan()
+            call.deferred = dict.fromkeys(call.deferred, now)
         if call.release(now):
             yield Called(call)
 

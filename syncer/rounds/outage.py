@@ -33,14 +33,16 @@ class Outage:
         """Learners that were live under the previous syncer and have not sent a heartbeat to this one yet."""
         self.patient_until = -math.inf
         """Until this time, the first rounds after an outage also wait for stalled and slow learners."""
-        self._fragments, self._patience_seconds = fragments, patience_seconds
+        self._fragments = fragments
+        self._patience_seconds = patience_seconds
         self._return_by = 0.0
         self._uncalled: set[int] = set()
         """Fragments that have not had a round since the outage."""
 
     def expect(self, names: Iterable[str], now: float) -> None:
         """Start waiting for the named learners to reconnect after a restart of the syncer."""
-        self.returning, self._return_by = set(names), now + RECONNECT_SECONDS
+        self.returning = set(names)
+        self._return_by = now + RECONNECT_SECONDS
 
     def reconnected(self, name: str, now: float) -> None:
         """Record a Hello. If it is from an expected learner, the others are likely to follow, so the wait restarts."""
@@ -51,7 +53,8 @@ class Outage:
         """Once the time to reconnect is up, stop waiting and return the learners that are missing; [] until then."""
         if now < self._return_by:
             return []
-        missing, self.returning = sorted(self.returning), set()
+        missing = sorted(self.returning)
+        self.returning = set()
         return missing
 
     def ended(self) -> None:

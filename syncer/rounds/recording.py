@@ -58,7 +58,8 @@ class Recorder:
         """Write one method call to the tape. Polls that have no effect are left out, since they would fill the disk."""
         if timed_state == self._timed_state and not self._has_effect(method, result):
             return
-        self._may_have_changed, self._timed_state = method != "tick" or bool(result), timed_state
+        self._may_have_changed = method != "tick" or bool(result)
+        self._timed_state = timed_state
         self.file.write(method, **{name: to_row(value) for name, value in arguments.items()}, result=to_row(result))
 
     def _has_effect(self, method: str, result: Any) -> bool:

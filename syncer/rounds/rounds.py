@@ -41,7 +41,8 @@ from .recording import Recorder, recorded
 from .shared_epochs import SharedEpochs
 from .types import Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost, OpenCall
 
-MANY_MEMBERS, SURVEY_SECONDS = 64, 0.2
+MANY_MEMBERS = 64
+SURVEY_SECONDS = 0.2
 """With more than MANY_MEMBERS learners, the run's step time and pace are recomputed only every SURVEY_SECONDS instead
 of at every heartbeat, since that scans all learners.
 """
@@ -60,7 +61,8 @@ class Rounds:
     def __init__(
         self, settings: RunSettings, parameters: Sequence[int], term: int, tape: TapeWriter | None = None
     ) -> None:
-        self.term, self.sizes = term, list(parameters)
+        self.term = term
+        self.sizes = list(parameters)
         self.recorder = None if tape is None else Recorder(tape)
         self.members = Membership()
         self.clock = Clock(settings, len(parameters))
@@ -124,7 +126,9 @@ class Rounds:
         elif known.is_restored:
             self.outage.reconnected(name, now)
         member = self.members.join(name, incarnation, now)
-        member.site, member.dataset_size, member.epochs_per_step = site, dataset_size, epochs_per_step
+        member.site = site
+        member.dataset_size = dataset_size
+        member.epochs_per_step = epochs_per_step
         self.accounts.admit(member.who)
         # A survey stays due until the next heartbeat, so every Hello of a burst would repeat it.
         can_wait = len(self.members.by_name) > MANY_MEMBERS and self.clock.pacing.pacer is not None
@@ -350,7 +354,8 @@ class Rounds:
 
     def _open_next_round(self, now: float) -> Iterator[Decision]:
         clock = self.clock
-        fragment, begins_at = clock.schedule.fragment_of(clock.round_id), clock.begins_at(now)
+        fragment = clock.schedule.fragment_of(clock.round_id)
+        begins_at = clock.begins_at(now)
         # Idle learners done with this fragment send nothing, so the plan omits them unless the quorum needs them.
         awaited = self.members.awaited()
         working = [member for member in awaited if not member.is_done_with(fragment)]
@@ -388,7 +393,8 @@ class Rounds:
         """Open each fragment's last round, as many at a time as a heartbeat can list."""
         if self.outage.returning:
             return  # as in `_opens_at`, no round opens without them
-        ending, room = self.ending, self.open.free_calls
+        ending = self.ending
+        room = self.open.free_calls
         unfinished = [p for p in range(len(self.sizes)) if p not in self.accounts.final]
         waiting = [p for p in unfinished if p not in self.open.calls]
         ending.note_opening(len(waiting), room, now)

@@ -39,11 +39,13 @@ from ...common.epochs import (
 from .length import ABSENT_LEARNER_SECONDS
 from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
 
-ASSIGNMENT_SECONDS, ASSIGNMENT_STEPS = 60.0, 128
+ASSIGNMENT_SECONDS = 60.0
+ASSIGNMENT_STEPS = 128
 """A learner is assigned dataset rows for ASSIGNMENT_SECONDS or ASSIGNMENT_STEPS typical steps, whichever is longer:
 enough for a syncer restart and for prefetching.
 """
-EXPIRY_SECONDS, EXPIRY_STEPS = 10.0, 32
+EXPIRY_SECONDS = 10.0
+EXPIRY_STEPS = 32
 """A learner's assigned dataset rows may go to others once it has made no progress for EXPIRY_SECONDS or EXPIRY_STEPS
 typical steps, whichever is longer.
 """
@@ -88,13 +90,17 @@ class SharedEpochs:
     """
 
     def __init__(self, job: Job, initial_learners: int, compensation: Compensation, *, site: str) -> None:
-        self.job, self._initial_learners = job, initial_learners
+        self.job = job
+        self._initial_learners = initial_learners
         self.passes = 0.0
         self.refills = 0
         self.fraction_per_second = 0.0
-        self._compensation, self._site = compensation, site
-        self._done, self._remaining, self._end = 0, job.total, job.total
-        """Counted in rows over all epochs: those trained on, those still to train on, and the end of the plan."""
+        self._compensation = compensation
+        self._site = site
+        # These count rows over all epochs: those trained on, those still to train on, and the end of the plan.
+        self._done = 0
+        self._remaining = job.total
+        self._end = job.total
         self._epoch_factor = 1.0
         self._unassigned: list[Range] = [(0, job.total)]
         self._holders: dict[str, _Holder] = {}
@@ -102,8 +108,10 @@ class SharedEpochs:
 
     def skip(self, fraction: Fraction) -> None:
         """Start after this fraction of the job, because the run continues from a checkpoint."""
-        self._done, self.passes = math.floor(fraction * self.job.total), float(fraction) * self.job.epochs
-        self._unassigned, self._remaining = [(self._done, self.job.total)], self.job.total - self._done
+        self._done = math.floor(fraction * self.job.total)
+        self.passes = float(fraction) * self.job.epochs
+        self._unassigned = [(self._done, self.job.total)]
+        self._remaining = self.job.total - self._done
 
     @property
     def trained_epochs(self) -> float:
@@ -312,7 +320,8 @@ class SharedEpochs:
     def resize(self, factor: Fraction) -> None:
         """Lengthen or shorten the job, because the run was resumed with `factor` times as many global steps."""
         old = self.job
-        total, steps = math.ceil(old.total * factor), math.ceil(old.steps * factor)
+        total = math.ceil(old.total * factor)
+        steps = math.ceil(old.steps * factor)
         start_fraction = min(1.0, old.start_fraction / factor)
         self.job = old._replace(
             epochs=old.epochs * total / old.total, total=total, steps=steps, start_fraction=start_fraction
@@ -350,7 +359,8 @@ def _advance(ranges: Sequence[Range], trained: Sequence[Range]) -> tuple[list[Ra
     Learners work through each range from its start. Ignoring other positions means that a false report cannot split
     the ranges into ever more pieces. `trained` must be sorted and disjoint.
     """
-    rest, removed = [], 0
+    rest = []
+    removed = 0
     for start, stop in ranges:
         index = bisect_right(trained, start, key=lambda each: each[0])
         trained_until = trained[index - 1][1] if index else 0

@@ -103,8 +103,11 @@ class OpenCall:
     def attempt_again(self, now: float, patience: float) -> Called:
         """Retry the round: drop the deltas received so far, and return the decision to ask all learners again."""
         self.attempt += 1
-        self.attempt_at, self.patience = now, patience
-        self.answers, self.deferred, self.plan = {}, {}, RoundPlan()
+        self.attempt_at = now
+        self.patience = patience
+        self.answers = {}
+        self.deferred = {}
+        self.plan = RoundPlan()
         self.quorum_at = self.closes_at = self.merge = None
         return Called(self)
 

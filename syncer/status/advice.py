@@ -33,7 +33,8 @@ BUSY_SECONDS = 60.0
 """How long connected learners may send no steps or model before the run counts as blocked. They may be compiling."""
 PATIENCE_ROUNDS = 4
 """How many typical round durations a run may wait for deltas, beyond PATIENCE_SECONDS, before it counts as blocked."""
-NOTABLE_SHARE, NOTABLE_OVERWRITTEN_SHARE = 0.03, 0.1
+NOTABLE_SHARE = 0.03
+NOTABLE_OVERWRITTEN_SHARE = 0.1
 """A cause of lost work gets a warning once it has cost NOTABLE_SHARE of the run's tokens. For work that updates
 overwrite, the threshold is NOTABLE_OVERWRITTEN_SHARE, because a healthy run overwrites a few percent.
 """
@@ -109,7 +110,9 @@ def _main_loss(run: RunMetrics) -> str:
     if not (cause := main_cause_of_loss(run)):
         return ""
     what_happened, remedy = _LOSSES[cause]
-    tokens, overwritten, total = getattr(run, f"tokens_lost_{cause}"), run.tokens_lost_overwritten, run.tokens_reported
+    tokens = getattr(run, f"tokens_lost_{cause}")
+    overwritten = run.tokens_lost_overwritten
+    total = run.tokens_reported
     message = f"{tokens / total:.0%} of all tokens {what_happened}; {remedy}"
     if overwritten and total and overwritten > tokens:  # otherwise most of the loss would remain unexplained
         message += f". Another {overwritten / total:.0%} were overwritten by updates, which is normal"
@@ -122,17 +125,21 @@ def _why_blocked(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> str:
     present = [learner for learner in learners if learner.state != "left"]
     match run.waiting_for:
         case "broker":
-            patience, message = PATIENCE_SECONDS, run.broker_error or ""
+            patience = PATIENCE_SECONDS
+            message = run.broker_error or ""
         case "storage":
-            patience, message = PATIENCE_SECONDS, run.log_error or ""
+            patience = PATIENCE_SECONDS
+            message = run.log_error or ""
         case "seed":
-            patience, message = BUSY_SECONDS, f"{run.seeder} was chosen to send version 0, but has stopped sending"
+            patience = BUSY_SECONDS
+            message = f"{run.seeder} was chosen to send version 0, but has stopped sending"
         case "learners":
             are_enough_connected = (run.learners_live or 0) >= (run.quorum or 0)
             patience = BUSY_SECONDS if are_enough_connected else PATIENCE_SECONDS
             message = _below_quorum(run, present)
         case "data":
-            patience, message = PATIENCE_SECONDS, "all learners are out of data; the run ends unless another one joins"
+            patience = PATIENCE_SECONDS
+            message = "all learners are out of data; the run ends unless another one joins"
         case "deltas":
             able = [learner for learner in present if learner.can_answer]
             patience = PATIENCE_SECONDS + PATIENCE_ROUNDS * _usual_round_seconds(run, able)
@@ -229,8 +236,10 @@ def _is_low(merged_share: float | None) -> bool:
 
 def _why_lost(run: RunMetrics, learner: LearnerMetrics) -> str:
     """Explain why a learner's work is not merged: its bottleneck, and the sync interval at which it would keep up."""
-    sync_every, global_step_seconds = round(_bounded(run.sync_every)), run.typical_step_seconds
-    rate, needed = _bounded(learner.downlink_rate), _bounded(learner.downlink_needed)
+    sync_every = round(_bounded(run.sync_every))
+    global_step_seconds = run.typical_step_seconds
+    rate = _bounded(learner.downlink_rate)
+    needed = _bounded(learner.downlink_needed)
     if 0 < rate < needed:
         return downlink_advice(rate, needed, sync_every)
     if global_step_seconds:

@@ -11,7 +11,8 @@ from ...common.tensors.fragments import Layout
 
 def describe_training(layout: Layout, task: TaskSettings | None) -> dict[str, Any]:
     """Return the fields of `RunMetrics` that follow from the model and from the built-in learner's settings."""
-    name, rank = public_name(layout.provenance.base), layout.provenance.adapter.get("r")
+    name = public_name(layout.provenance.base)
+    rank = layout.provenance.adapter.get("r")
     metrics: dict[str, Any] = {"parameters": layout.parameters}
     if task is not None:
         name = public_name(task.model) or ("byte-level transformer" if task.task == "text" else task.task)

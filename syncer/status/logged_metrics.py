@@ -9,7 +9,8 @@ from ...common.errors import Malformed
 from ...common.net.messages import METRICS_SECONDS, Metrics
 from ...common.run.metrics import LoggedValue, make_room, merge_logged, read_logged
 
-INTERVAL_SECONDS, BURST_SECONDS = METRICS_SECONDS / 2, 15.0
+INTERVAL_SECONDS = METRICS_SECONDS / 2
+BURST_SECONDS = 15.0
 """A learner may send one Metrics message per INTERVAL_SECONDS on average, and save up BURST_SECONDS of that allowance
 for a burst. Further messages are rejected.
 """
@@ -36,7 +37,8 @@ class LoggedMetrics:
         if allowed_at > now:
             raise Malformed("rate", f"more than {1 / INTERVAL_SECONDS:g} messages per second")
         self._allowed_at[message.name] = allowed_at + INTERVAL_SECONDS
-        newest, accepted = self._newest.get(message.name, {}), {}
+        newest = self._newest.get(message.name, {})
+        accepted = {}
         for name, step, value in message.values:
             logged = LoggedValue(min(step, last_step), value)
             if make_room(newest, name) and logged != newest.get(name):
@@ -53,7 +55,8 @@ class LoggedMetrics:
         return {name: logged._asdict() for name, logged in sorted(self._of_run.items())}
 
     def restore(self, rows: Mapping[str, Any]) -> None:
-        self._earlier, self._of_run = read_logged(rows), None
+        self._earlier = read_logged(rows)
+        self._of_run = None
 
     def forget(self, learner: str) -> None:
         self._earlier = merge_logged({learner: self._newest.pop(learner, {}), "": self._earlier})

@@ -47,18 +47,21 @@ class LostTokenCauses:
             member = rounds.members.by_name.get(name)
             losses = self._names[name] = _Losses(member.who if member else None, tokens, tokens, now)
             if was_stopped:
-                losses.cause, losses.is_paused = "left", True
+                losses.cause = "left"
+                losses.is_paused = True
             else:
                 losses.outage_until_round = _end_of_aftermath(rounds)
 
     def note_departure(self, rounds: Rounds, name: str) -> None:
         """Attribute a leaving learner's next lost tokens to its departure, even if it rejoins before `update`."""
         if (losses := self._names.get(name)) is not None:
-            losses.cause, losses.until_round = "left", _end_of_aftermath(rounds)
+            losses.cause = "left"
+            losses.until_round = _end_of_aftermath(rounds)
 
     def before_merge(self, rounds: Rounds, closed: ClosedRound) -> None:
         """Record the pending tokens of the learners that missed this round, to count them as late, not overwritten."""
-        contributors, fragment = {answer.who for answer in closed.answers}, closed.call.fragment
+        contributors = {answer.who for answer in closed.answers}
+        fragment = closed.call.fragment
         weight = rounds.sizes[fragment] / sum(rounds.sizes)
         for name, losses in self._names.items():
             member = rounds.members.by_name.get(name)
@@ -67,7 +70,8 @@ class LostTokenCauses:
 
     def update(self, rounds: Rounds, known: dict[str, int], now: float, *, is_outage: bool) -> dict[str, int]:
         """Return `known`, the lost tokens by cause, with the newest ones added."""
-        lost, totals = rounds.accounts.ledger.lost_by_name(), dict(known)
+        lost = rounds.accounts.ledger.lost_by_name()
+        totals = dict(known)
         until_round = _end_of_aftermath(rounds)
         if is_outage:
             self._outage_at = now
@@ -77,7 +81,8 @@ class LostTokenCauses:
             fault = _fault(member, losses)
             self._track_outage(member, losses, fault, until_round, is_outage=is_outage)
             if fault:
-                losses.cause, losses.until_round = fault, until_round
+                losses.cause = fault
+                losses.until_round = until_round
             elif member is not None and member.heard_at <= losses.seen_at:
                 continue  # it may have died, which takes a few seconds to detect
             elif rounds.clock.round_id > losses.until_round:
@@ -90,7 +95,9 @@ class LostTokenCauses:
             totals["overwritten"] = totals.get("overwritten", 0) + increase - explained
             losses.missed = max(0.0, losses.missed - max(0, explained))
             losses.who = member.who if member else None
-            losses.attributed, losses.seen, losses.seen_at = settled, lost[name], now
+            losses.attributed = settled
+            losses.seen = lost[name]
+            losses.seen_at = now
         return totals
 
     def _track_outage(

@@ -19,7 +19,8 @@ HEAVY_CLIP = 2 / 3
 """A learner gets a warning if its median delta is clipped to less than this fraction of its size. Unequal batches cause
 milder clipping.
 """
-FIRST_LOSSES, RECENT_LOSSES = 3, 60
+FIRST_LOSSES = 3
+RECENT_LOSSES = 60
 """A loss trend compares the mean of the first FIRST_LOSSES losses with that of the last third, up to RECENT_LOSSES."""
 _DIVERGED = "{} has diverged and left the run; check its learning rate and its data"
 
@@ -86,7 +87,8 @@ class OutlierMonitor:
         """The warning about each outlier, by name. It is kept after the learner leaves, for the run's summary."""
         self._diverged: set[str] = set()
         """The learners that have a warning because their loss was not finite."""
-        self._fragments, self._merges = fragments, 0
+        self._fragments = fragments
+        self._merges = 0
         self._records: dict[str, _Record] = {}
 
     def record_merge(self, answers: Sequence[Contribution], shares: Sequence[float], clips: Sequence[float]) -> None:
@@ -105,7 +107,8 @@ class OutlierMonitor:
         for member in live:
             if member.state != "live" or member.is_idle:
                 continue
-            record, losses = self._record(*member.who), high_losses.get(member.name)
+            record = self._record(*member.who)
+            losses = high_losses.get(member.name)
             if member.loss is not None and member.site.startswith(PRIVATE_SITE):
                 record.add_loss(member.loss)
             if losses:
@@ -161,7 +164,9 @@ class OutlierMonitor:
     def load_json(self, rows: Sequence[Any]) -> None:
         """Restore the weight shares and warnings from the result of `to_json`."""
         shares, warnings, diverged, self._merges = rows
-        self.shares, self.warnings, self._diverged = dict(shares), dict(warnings), set(diverged)
+        self.shares = dict(shares)
+        self.warnings = dict(warnings)
+        self._diverged = set(diverged)
 
     def _record(self, name: str, incarnation: int) -> _Record:
         record = self._records.get(name)

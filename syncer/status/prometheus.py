@@ -93,7 +93,8 @@ def syncer_metrics(name: str, status: Status | None) -> Iterator[Metric]:
     yield family("diloco_syncer_leader", "1 if this syncer serves the run.", [({}, status is not None)])
     if status is None:
         return
-    run, learners = status.run, status.learners
+    run = status.run
+    learners = status.learners
     yield family(
         "diloco_syncer_status_timestamp_seconds", "Time at which these values were current.", [({}, status.at)]
     )

@@ -8,11 +8,13 @@ from dataclasses import dataclass
 from ...common.run.metrics import LearnerMetrics
 from .lost_tokens import AFTERMATH_CYCLES
 
-WINDOW_CYCLES, WINDOW_SECONDS = 3, 15.0
+WINDOW_CYCLES = 3
+WINDOW_SECONDS = 15.0
 """The share of a learner's tokens that get merged is measured over windows of at least WINDOW_CYCLES sync intervals and
 at least WINDOW_SECONDS.
 """
-HOPELESS_SHARE, HOPELESS_LOSS = 0.1, 0.25
+HOPELESS_SHARE = 0.1
+HOPELESS_LOSS = 0.25
 """A learner that loses most of its work is reported early, after one sync interval instead of WINDOW_CYCLES. That
 requires merged / (merged + lost) tokens below HOPELESS_SHARE, and lost / trained tokens of at least HOPELESS_LOSS.
 """
@@ -39,7 +41,8 @@ class RecentShares:
 
     def skip_outage(self, cycle: float) -> None:
         """Discard the open measurement windows after a hub outage, so that no learner is blamed for the lost work."""
-        self._windows, self._start_cycle = {}, cycle + AFTERMATH_CYCLES if cycle else 0.0
+        self._windows = {}
+        self._start_cycle = cycle + AFTERMATH_CYCLES if cycle else 0.0
 
     def update(self, learners: Sequence[LearnerMetrics], sync_every: int, cycle: float, now: float) -> None:
         """Compute the merged share of each learner whose window is over. `cycle` is the fractional cycle count."""

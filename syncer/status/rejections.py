@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 from ...common.net.messages import Who
 
-REPEATED, REPEATED_SECONDS = 3, 2.0
+REPEATED = 3
+REPEATED_SECONDS = 2.0
 """A learner's rejected messages appear in the status once REPEATED or more in a row span at least REPEATED_SECONDS. The
 chunks of a single delta arrive faster than that.
 """
@@ -33,7 +34,9 @@ class Rejections:
 
     def rejected(self, who: Who, kind: str, reason: str, now: float) -> None:
         streak = self._streaks.setdefault(who, {}).setdefault(kind, _Streak(now))
-        streak.last_at, streak.last_reason, streak.times = now, reason, streak.times + 1
+        streak.last_at = now
+        streak.last_reason = reason
+        streak.times = streak.times + 1
 
     def accepted(self, who: Who, kind: str) -> None:
         self._streaks.get(who, {}).pop(kind, None)

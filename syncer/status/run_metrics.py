@@ -53,14 +53,16 @@ class MetricsTracker:
     def pause(self) -> None:
         """Stop the run time until a learner trains. As in a new run, the learners' startup does not count."""
         seconds = self._run_seconds(self.now)
-        self._is_paused, self._before_pause = True, (seconds, self.now - seconds)
+        self._is_paused = True
+        self._before_pause = (seconds, self.now - seconds)
 
     def record_first_step(self, now: float, since_first_step_seconds: float) -> None:
         """Record how long ago a learner's first step began. Run time starts at the earliest one."""
         self.now = now
         seconds_before, earliest = self._before_pause
         if self._is_paused:
-            self.first_step_at, self._is_paused = now - seconds_before, since_first_step_seconds <= 0
+            self.first_step_at = now - seconds_before
+            self._is_paused = since_first_step_seconds <= 0
         if since_first_step_seconds > 0:
             began = now - since_first_step_seconds
             began = min(began, max(began - seconds_before, earliest))
@@ -91,7 +93,8 @@ class MetricsTracker:
         self.last_merge_seconds = at
 
     def to_summary(self) -> dict[str, Any]:
-        seconds, first = self._run_seconds(self.now), self.first_merge_seconds
+        seconds = self._run_seconds(self.now)
+        first = self.first_merge_seconds
         return {
             "merges": self.merges,
             "seconds": round(seconds, 3),
@@ -111,7 +114,9 @@ class MetricsTracker:
     def load_json(self, rows: dict[str, Any], now: float) -> None:
         for name in _SUMS:
             setattr(self, name, rows[name])
-        self.first_step_at, self._t, self.now = now - rows["elapsed"], rows["t"], now
+        self.first_step_at = now - rows["elapsed"]
+        self._t = rows["t"]
+        self.now = now
         self._loaded_seconds = rows["elapsed"]
 
     def _run_seconds(self, now: float) -> float:
@@ -167,9 +172,12 @@ def learner_metrics(rounds: Rounds, member: Member, **more: Any) -> LearnerMetri
 
 def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetrics:
     """Return the run's metrics for summary.json. `StatusTracker` adds those of the syncer and its hub."""
-    total, able = _settled(rounds.accounts.ledger.total(), rounds), rounds.may_answer()
-    settings, members = rounds.settings, rounds.members
-    counters, everyone = members.counters.total(), members.by_name.values()
+    total = _settled(rounds.accounts.ledger.total(), rounds)
+    able = rounds.may_answer()
+    settings = rounds.settings
+    members = rounds.members
+    counters = members.counters.total()
+    everyone = members.by_name.values()
     return RunMetrics(
         run=settings.run,
         state=state,

@@ -37,7 +37,8 @@ class Telemetry:
     """Publishes the syncer's events and status to the log, Redis, the exporters and the run's history files."""
 
     def __init__(self, registry: Registry, log: Any, exporters: Exporters | None = None) -> None:
-        self.registry, self.log = registry, log
+        self.registry = registry
+        self.log = log
         self.guard = Guard(log)
         self._exporters = None if exporters is None else self.guard.wrap(exporters)
         self.rejected: Counter[tuple[str, str]] = Counter()
@@ -66,7 +67,8 @@ class Telemetry:
 
     def reject(self, learner: str, reason: str, **fields: Any) -> None:
         """Count a rejected message and log it, at increasing intervals for the same reason."""
-        key, now = (learner, reason), time.monotonic()
+        key = (learner, reason)
+        now = time.monotonic()
         if len(self.rejected) > 10_000:  # invented names must not fill memory
             self.rejected.clear()
             self._reports.clear()
@@ -79,8 +81,10 @@ class Telemetry:
     def report_merge(
         self, model: GlobalModel, closed: ClosedRound, merged: MergeResult, t: int, seconds: float
     ) -> None:
-        fragment, self._merged_at = model.plan.fragments[closed.call.fragment], round(time.time(), 3)
-        names, tokens = [a.who[0] for a in closed.answers], sum(a.tokens for a in closed.answers)
+        fragment = model.plan.fragments[closed.call.fragment]
+        self._merged_at = round(time.time(), 3)
+        names = [a.who[0] for a in closed.answers]
+        tokens = sum(a.tokens for a in closed.answers)
         self.event(
             "merged",
             fragment=fragment.index,
@@ -155,7 +159,8 @@ class Telemetry:
 
         The times in `status` are on the core's clock. They are published as Unix times.
         """
-        run, now = replace(status.run, started_at=self._began_at), time.time()
+        run = replace(status.run, started_at=self._began_at)
+        now = time.time()
         has_model = run.durable_version is not None
         if has_model:
             run = replace(run, merged_at=self._merged_at)

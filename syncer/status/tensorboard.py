@@ -15,7 +15,8 @@ from ...common.run.tensorboard import EventWriter
 MAX_LEARNERS = 64
 """Only this many learners get a subfolder. The values that the others log are written to `learners/_others`."""
 _OTHERS = "learners/_others"
-MIN_SAMPLE_SECONDS, RESOLUTION = 0.9, 1000
+MIN_SAMPLE_SECONDS = 0.9
+RESOLUTION = 1000
 """Status samples are max(MIN_SAMPLE_SECONDS, run time / RESOLUTION) apart, so a week has about 7,500."""
 _RUN = ("learners_live", "merges", "tokens_reported", "tokens_merged", "tokens_lost", "bytes_up", "bytes_down")
 _LEARNER = ("merged_share", "weight_share", "step_seconds", "rtt_ms", "uplink_mbit")
@@ -26,7 +27,9 @@ class TensorBoardExport:
         self._writer = EventWriter(folder)
         self._names: set[str] = set()
         self._is_complete = False
-        self._step, self._due_at, self._interval = 0, -math.inf, 0.0
+        self._step = 0
+        self._due_at = -math.inf
+        self._interval = 0.0
         self._logged: dict[tuple[str, str], LoggedValue] = {}
         """The newest unwritten value of each (subfolder, name)."""
         self._logged_at: dict[tuple[str, str], float] = {}
@@ -34,14 +37,16 @@ class TensorBoardExport:
 
     def write_status(self, status: Status) -> None:
         now, run, learners = status
-        step, is_over = run.step or 0, run.state in ("finished", "stopped")
+        step = run.step or 0
+        is_over = run.state in ("finished", "stopped")
         self._interval = 0.0 if is_over else (run.seconds or 0) / RESOLUTION
         self._drop_unlisted(status)
         self._flush_logged(list(self._logged))
         if self._is_complete or not (is_over or (step > self._step and now >= self._due_at)):
             return
         self._is_complete = is_over
-        self._step, self._due_at = step, now + max(MIN_SAMPLE_SECONDS, self._interval)
+        self._step = step
+        self._due_at = now + max(MIN_SAMPLE_SECONDS, self._interval)
         live = [learner for learner in learners if learner.state == "live"]
         scalars = {f"run/{name}": value for name in _RUN if (value := getattr(run, name)) is not None}
         if losses := [learner.loss for learner in live if learner.loss is not None]:
@@ -61,7 +66,8 @@ class TensorBoardExport:
 
     def _drop_unlisted(self, status: Status) -> None:
         """Drop pending `_others` values whose names the status does not list, so that their number stays bounded."""
-        listed, now = newest_logged(status.learners), time.monotonic()
+        listed = newest_logged(status.learners)
+        now = time.monotonic()
         for subfolder, name in list(self._logged):
             if subfolder == _OTHERS and name not in listed:
                 del self._logged[subfolder, name]
@@ -69,7 +75,8 @@ class TensorBoardExport:
 
     def _flush_logged(self, keys: Iterable[tuple[str, str]]) -> None:
         """Write each metric at most once per interval, so that logging cannot fill the write-ahead log's disk."""
-        now, events = time.monotonic(), defaultdict[tuple[str, int], dict[str, float | None]](dict)
+        now = time.monotonic()
+        events = defaultdict[tuple[str, int], dict[str, float | None]](dict)
         for subfolder, name in keys:
             if now - self._logged_at.get((subfolder, name), -math.inf) >= self._interval:
                 self._logged_at[subfolder, name] = now

@@ -48,7 +48,9 @@ class TimeAlone:
 
     def update(self, rounds: Rounds) -> None:
         """Update each learner's measured speed from its latest heartbeat."""
-        shared, members, speeds = rounds.shared, rounds.members.by_name.values(), self._speeds
+        shared = rounds.shared
+        members = rounds.members.by_name.values()
+        speeds = self._speeds
         self._has_several_datasets |= len({member.site for member in members} - {SHARED_SITE}) > 1
         for member in members:
             report = member.heartbeat
@@ -92,7 +94,8 @@ class TimeAlone:
         if rounds.shared is not None:
             inherited = rounds.shared.job.epochs * rounds.settings.start_step / rounds.settings.steps  # from --init
             epochs = rounds.shared.trained_epochs - inherited
-            steps, work = epochs / fastest.batch, {"alone_epochs": round(epochs, 6)}
+            steps = epochs / fastest.batch
+            work = {"alone_epochs": round(epochs, 6)}
         elif self._has_several_datasets:
             return {}  # no machine could have done this job
         else:

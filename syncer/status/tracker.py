@@ -80,7 +80,8 @@ class StatusTracker:
     """
 
     def __init__(self, config: SyncerConfig, term: int, real: float) -> None:
-        self._config, self._term = config, term
+        self._config = config
+        self._term = term
         self.latest: Status | None = None
         """The status from the last `update`, or None. Its times are on the core's clock, and are not Unix times."""
         self.echo_at = real
@@ -196,7 +197,8 @@ class StatusTracker:
         about_hub = self._hub_metrics(syncer, rounds, real)
         waiting_for = _waiting_for(syncer, about_hub, rounds)
         if rounds is None:
-            settings, learners = self._config.settings, []
+            settings = self._config.settings
+            learners = []
             progress = syncer.seed_progress_at
             run = RunMetrics(
                 run=settings.run,
@@ -299,7 +301,8 @@ class StatusTracker:
         if is_outage:
             self._shares.skip_outage(_cycle(rounds))
         for member in rounds.members.live():
-            link, measured = member.link, self._links.setdefault(member.name, {})
+            link = member.link
+            measured = self._links.setdefault(member.name, {})
             if link.seconds_per_parameter or not measured.get("upload_seconds"):
                 measured["upload_seconds"] = round(link.upload_seconds(sum(rounds.sizes)), 4)
                 measured["transit_seconds"] = round(link.transit_seconds(max(rounds.sizes)), 4)
@@ -396,20 +399,23 @@ class _Wait:
 
     def __init__(self, real: float) -> None:
         self._state: tuple[str, float] = ("", 0)
-        self._seconds, self._updated_at = 0.0, real
+        self._seconds = 0.0
+        self._updated_at = real
 
     def update(self, waiting_for: str, progress: float, real: float) -> float:
         # If this process was suspended, for example with its laptop, the run was not waiting for anybody else.
         self._seconds += min(real - self._updated_at, 2 * HEARTBEAT_SECONDS)
         if not waiting_for or (waiting_for, progress) != self._state:
             self._seconds = 0.0
-        self._state, self._updated_at = (waiting_for, progress), real
+        self._state = (waiting_for, progress)
+        self._updated_at = real
         return self._seconds
 
 
 def _with_advice(status: Status, advice: Sequence[Advice]) -> Status:
     """Return the status with its `blocked` and `lost_reason` warnings filled in, for readers of Redis or Prometheus."""
-    run, wasted = status.run, {}
+    run = status.run
+    wasted = {}
     for kind, learner, message in advice:
         if kind == "blocked":
             run = replace(run, blocked=message, blocked_seconds=round(run.waiting_seconds or 0))

@@ -38,7 +38,8 @@ def read_adapter(plan: Plan, path: Path) -> list[Tensor]:
     Raises SettingError unless the adapter matches the learner's.
     """
     try:
-        config, saved = dict(json.loads((path / "adapter_config.json").read_bytes())), load_file(path / WEIGHTS)
+        config = dict(json.loads((path / "adapter_config.json").read_bytes()))
+        saved = load_file(path / WEIGHTS)
     except (OSError, ValueError, TypeError, SafetensorError) as error:
         raise SettingError(f"cannot read the adapter in {path}: {error}") from error
     for option in _OPTIONS:

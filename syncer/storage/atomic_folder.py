@@ -46,10 +46,12 @@ def write_folder(
     """
     from .tensor_file import tensor_chunks  # noqa: PLC0415
 
-    document, listed = json.dumps(state).encode(), {}
+    document = json.dumps(state).encode()
+    listed = {}
 
     def hashed(file: str, chunks: Iterable[Bytes]) -> Iterator[Bytes]:
-        size, checksum = 0, blake3()
+        size = 0
+        checksum = blake3()
         for chunk in chunks:
             size += len(chunk)
             checksum.update(chunk)
@@ -85,7 +87,8 @@ def read_folder(
     """
 
     def checked(file: str) -> Generator[Bytes]:
-        key, checksum = f"{name}/{manifest['tag']}{file}", blake3()
+        key = f"{name}/{manifest['tag']}{file}"
+        checksum = blake3()
         with closing(storage.download(key)) as chunks:
             for chunk in chunks:
                 checksum.update(chunk)
@@ -96,7 +99,8 @@ def read_folder(
     try:
         manifest = json.loads(storage.get(f"{name}/{MANIFEST}"))
         _require_format(manifest["format"], f"{storage}/{name}")
-        state, tensors = json.loads(b"".join(checked(STATE))), {}
+        state = json.loads(b"".join(checked(STATE)))
+        tensors = {}
         for file in files:
             from .tensor_file import read_tensors  # noqa: PLC0415
 

@@ -22,14 +22,17 @@ from ...common.log import Repeats, get_logger
 
 T = TypeVar("T")
 Bytes = bytes | memoryview
-PROBE, SETTINGS = "probe-", "settings.json"
+PROBE = "probe-"
+SETTINGS = "settings.json"
 CHUNK_BYTES = 2**20
 TIMEOUT_SECONDS = 10.0
 """How long an object store may be silent before a request fails."""
 SLOWEST_BYTES_PER_SECOND = 2**17
 """The slowest upload rate to allow for: an upload's timeout is extended by about its size divided by this."""
 PATIENCE_SECONDS = 120.0
-_PART_BYTES, _MOST_PARTS, _PARTS_IN_FLIGHT = 2**23, 9000, 4
+_PART_BYTES = 2**23
+_MOST_PARTS = 9000
+_PARTS_IN_FLIGHT = 4
 _OWN_TEMPORARY = f"{WRITING}{secrets.token_hex(6)}-"
 
 
@@ -79,12 +82,14 @@ class Storage(ABC):
 
         With `is_shared`, `create` must also exclude writers on other machines.
         """
-        key, content = f"{PROBE}{secrets.token_hex(8)}", bytes(4096)
+        key = f"{PROBE}{secrets.token_hex(8)}"
+        content = bytes(4096)
         with suppress(FileExistsError):  # the client's own retry
             self.create(key, [content])
         with suppress(FileExistsError):
             self.create(key, [b"replaced"])
-        is_kept, is_listed = self.get(key) == content, key in self.list(PROBE)
+        is_kept = self.get(key) == content
+        is_listed = key in self.list(PROBE)
         self.delete(key)
         if not (is_kept and is_listed):
             lacking = "consistent listings" if is_kept else "conditional writes (If-None-Match)"
@@ -115,7 +120,8 @@ def reported(storage: Storage) -> Iterator[Storage]:
 
 def patiently(operation: Callable[[], T]) -> T:
     """Repeat an idempotent operation while the server is unreachable, for up to PATIENCE_SECONDS."""
-    deadline, pause = time.monotonic() + PATIENCE_SECONDS, 0.5
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    pause = 0.5
     while True:
         try:
             return operation()
@@ -225,7 +231,8 @@ class FolderStorage(Storage):
             self._write(key, parts, commit)
 
     def _write(self, key: str, parts: Iterable[Bytes], commit: Callable[[Path, Path], None]) -> None:
-        path, temporary = self.root / key, self.root / (_OWN_TEMPORARY + secrets.token_hex(6))
+        path = self.root / key
+        temporary = self.root / (_OWN_TEMPORARY + secrets.token_hex(6))
         if not self._has_existed and not self.root.exists():
             self.root.mkdir(parents=True, exist_ok=True)
             sync(self.root.parent)
@@ -257,7 +264,8 @@ class FolderStorage(Storage):
             self._check_root()
 
     def _check_root(self) -> None:
-        has_existed, has_held_run = self._has_existed, self._has_held_run
+        has_existed = self._has_existed
+        has_held_run = self._has_held_run
         if (self.root / SETTINGS).is_file():
             self._has_existed = self._has_held_run = True
         elif (exists := self.root.is_dir()) and not has_held_run:
@@ -280,7 +288,8 @@ class ObjectStorage(Storage):
         if url.startswith("s3:"):
             _check_aws_variables()
         self._obstore: Any = obstore
-        self._url, self._seconds = url, timeout_seconds
+        self._url = url
+        self._seconds = timeout_seconds
         self._writers: dict[int, Any] = {}
         try:
             with self._translated():

@@ -43,7 +43,8 @@ class FolderName(NamedTuple):
 
 def list_folders(storage: Storage, kind: str) -> tuple[list[FolderName], list[FolderName]]:
     """Return the complete and the incomplete folders of a kind, oldest first. Raises OSError."""
-    complete, names = set(), set()
+    complete = set()
+    names = set()
     for key in storage.list(kind):
         if found := re.fullmatch(rf"{kind}(\d+)-(\d+)-(\d+)/(.+)", key):
             names.add(name := FolderName(kind, int(found[1]), int(found[2]), int(found[3])))
@@ -83,7 +84,8 @@ class KeptModel:
 def describe_checkpoint(name: FolderName, state: dict[str, Any]) -> KeptModel:
     """Summarize the content of a checkpoint's state.json. Raises Malformed."""
     try:
-        bookkeeping, evaluation = state["bookkeeping"], state["evaluation"]
+        bookkeeping = state["bookkeeping"]
+        evaluation = state["evaluation"]
         loss = bookkeeping.get("training_loss")
         return KeptModel(
             step=int(bookkeeping.get("rounds", {}).get("t", 0)),
@@ -150,14 +152,16 @@ def kept_models(storage: Storage, evaluations: Sequence[Evaluation] = ()) -> lis
         storage: The run's storage.
         evaluations: The evaluator's results. best.json lacks those that ended while no syncer was running.
     """
-    names, best = list_folders(storage, CHECKPOINT)[0], read_best(storage)
+    names = list_folders(storage, CHECKPOINT)[0]
+    best = read_best(storage)
     # The end of a run saves the same weights twice. The newer checkpoint stands for both.
     models = {model.versions: model for name in names if (model := read_checkpoint(storage, name))}
     checkpoints = list(models.values())
     if best is not None and best.evaluation is not None and best.checkpoint in (None, *names):
         models.setdefault(best.versions, best)
         evaluations = [*(each for each in evaluations if each.is_comparable(best.evaluation)), best.evaluation]
-    winner, log = min(evaluations, key=lambda each: each.loss, default=None), Log(storage)
+    winner = min(evaluations, key=lambda each: each.loss, default=None)
+    log = Log(storage)
     if winner and winner.versions not in models and (last_entry := log.last()):
         unmarked = locate(winner, checkpoints, log, last_entry)
         models |= {unmarked.versions: unmarked} if unmarked else {}

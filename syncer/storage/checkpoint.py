@@ -86,7 +86,9 @@ class Checkpoints:
 
     def __init__(self, storage: Storage, keep_bytes: float = 0.0) -> None:
         """Manage the checkpoints in `storage`. `keep_bytes` is the budget for all but the last two and the best."""
-        self.storage, self.log, self._keep_bytes = storage, Log(storage), keep_bytes
+        self.storage = storage
+        self.log = Log(storage)
+        self._keep_bytes = keep_bytes
         self._described: dict[FolderName, KeptModel | None] = {}
         self._unwritten_best: KeptModel | None = None
         """A new best model that has not been written to best.json yet, or None."""
@@ -154,7 +156,8 @@ class Checkpoints:
         }
         name, older, size = self._write(CHECKPOINT, bookkeeping.get("log_position", 0), tensors, state)
         kept = self._intact or max(set(older) - set(self._damaged), default=None)
-        self._intact, self.saved_at = name, time.time()
+        self._intact = name
+        self.saved_at = time.time()
         self._described[name] = describe_checkpoint(name, state)
         with _pruning():
             self._thin([*older, name], previous=kept)
@@ -258,11 +261,13 @@ class Checkpoints:
                 residual=tuple(tensors.pop("residual") for tensors in fragments),
                 optimizer_state=tuple(fragments),
             )
-            bookkeeping, self.saved_at = state["bookkeeping"], state["saved_at"]
+            bookkeeping = state["bookkeeping"]
+            self.saved_at = state["saved_at"]
             self._evaluation = describe_checkpoint(folder, state).evaluation
         except (KeyError, IndexError, TypeError) as error:
             raise Malformed("damaged", f"{self.storage}/{folder} lacks {error}") from error
-        self._intact, number = folder, folder.number
+        self._intact = folder
+        number = folder.number
         warnings = tuple(f"{error}; checkpoint {number} is used instead" for error in damaged)
         return Checkpoint(number=number, snapshot=snapshot, bookkeeping=bookkeeping, warnings=warnings)
 
@@ -284,7 +289,9 @@ class Checkpoints:
         try:
             tensors, state = read_folder(self.storage, VERSION_ZERO, (STATIC,) if newest else (STATIC, TENSORS))
             vectors = [tensors[f"public.{p}"] for p in range(state["P"])] if newest is None else []
-            layout, run, plan_digest = Layout.from_wire(state["layout"]), state["run"], state["plan_digest"]
+            layout = Layout.from_wire(state["layout"])
+            run = state["run"]
+            plan_digest = state["plan_digest"]
             layout = replace(layout, provenance=Provenance(**state.get("provenance", {})))
         except (Malformed, KeyError) as error:
             raise SettingError(

@@ -24,7 +24,8 @@ from typing import IO
 from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, SettingError, Superseded
 from .log import Log
 
-KEY, LOCK = "lease", "lock"
+KEY = "lease"
+LOCK = "lock"
 RENEWALS = 4
 """How many times the leading syncer renews its lease within the time after which a spare would take over."""
 POLL_SECONDS = 0.5
@@ -59,7 +60,9 @@ class LeaseRecord:
         try:
             record = LeaseRecord(**json.loads(data))
             seconds = min(BUSY_SECONDS, max(0.1, record.seconds))
-            term, position, steps = int(record.term), int(record.position), int(record.steps)
+            term = int(record.term)
+            position = int(record.position)
+            steps = int(record.steps)
             return replace(record, term=term, position=position, steps=steps, seconds=seconds)
         except (ValueError, TypeError, OverflowError):
             return None
@@ -79,14 +82,18 @@ class Lease:
     def __init__(self, log: Log, directory: Path, seconds: float, warn: Callable[..., None]) -> None:
         """Lock a file in the syncer's local `directory`, and start renewing. `log.take_over()` must have succeeded."""
         self.superseded: Superseded | None = None
-        self._log, self._seconds, self._warn = log, seconds, warn
+        self._log = log
+        self._seconds = seconds
+        self._warn = warn
         self._lock = _lock(directory, log.term)
         self._record = LeaseRecord(
             holder=process_name(), term=log.term, seconds=seconds, lock=_identity(self._lock), position=log.position
         )
         self._connected_at = time.monotonic()
         self._renew_until = self._connected_at + BUSY_SECONDS
-        self._state, self._steps, self._is_lapsing = "held", 0, False
+        self._state = "held"
+        self._steps = 0
+        self._is_lapsing = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
         self._thread.start()
@@ -152,9 +159,12 @@ class Expiry:
 
     def observe(self, seen: object, seconds: float, now: float) -> bool:
         """Record one reading of a lease of `seconds`, and return whether it has expired."""
-        gap, self._seen_at = max(0.0, now - self._seen_at), now
+        gap = max(0.0, now - self._seen_at)
+        self._seen_at = now
         if seen != self._seen:
-            self._seen, self._unchanged_seconds, self._periods = seen, 0.0, 1
+            self._seen = seen
+            self._unchanged_seconds = 0.0
+            self._periods = 1
         else:  # storage that is slow for this reader is probably slow for the leader too
             self._unchanged_seconds += min(gap, seconds / RENEWALS)
         if gap > seconds:  # after an outage, the leader's request may still be waiting for its timeout
@@ -183,8 +193,11 @@ class LeaseWatch:
     def __init__(self, log: Log, directory: Path, seconds: float) -> None:
         """Watch the lease in the storage of `log`. `seconds` is the lease period to assume until one has been read."""
         self.record: LeaseRecord | None = None
-        self.last, self.is_local = 0, False
-        self._log, self._directory, self._seconds = log, directory, seconds
+        self.last = 0
+        self.is_local = False
+        self._log = log
+        self._directory = directory
+        self._seconds = seconds
         self._expiry = Expiry()
 
     @property
@@ -198,13 +211,16 @@ class LeaseWatch:
 
     def poll(self, now: float) -> LeaderState:
         """Read the lease and the end of the log, and return the leader's state. Raises OSError or LogDamaged."""
-        log, previous, record = self._log, self.record, None
+        log = self._log
+        previous = self.record
+        record = None
         with suppress(FileNotFoundError):
             record = LeaseRecord.parse(log.storage.get(KEY))
         last = log.last()
         if last < self.last:
             raise OSError(f"{log.storage} no longer holds the run's log; restore it, or {LOST_STORAGE_ADVICE}")
-        self.record, self.last = record, last
+        self.record = record
+        self.last = last
         if record is None:
             if last == 0:  # the run has never had a leader
                 return LeaderState.GONE
@@ -231,7 +247,8 @@ class LeaseWatch:
 
 def _lock(directory: Path, term: int) -> IO[bytes]:
     """Lock a new file and rename it to DIRECTORY/lock, because a frozen predecessor may still hold the old one."""
-    path, file = directory / f"{LOCK}-{term}", None
+    path = directory / f"{LOCK}-{term}"
+    file = None
     try:
         directory.mkdir(parents=True, exist_ok=True)
         file = path.open("wb", buffering=0)

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from .backend import Storage
 
 PREFIX = "log/"
-_CHECKSUM_BYTES, _LENGTH_BYTES = 32, 4
+_CHECKSUM_BYTES = 32
+_LENGTH_BYTES = 4
 
 Takeovers = tuple[tuple[int, int], ...]
 """For each leader so far: the number of its takeover entry, and a random number that identifies it."""
@@ -102,7 +103,9 @@ class Log:
         self._create(entry, _encode(entry))
         if self.last() != entry.number:  # while this process was paused, the number may have been used and truncated
             raise self._superseded()
-        self.term, self.position, self._takeovers = entry.term, entry.number, takeovers
+        self.term = entry.term
+        self.position = entry.number
+        self._takeovers = takeovers
         return self.term
 
     def append(self, records: Sequence[bytes | memoryview]) -> int:
@@ -127,7 +130,8 @@ class Log:
             self._create(entry, parts)
         if is_retry:  # a successor may have replayed and truncated the first attempt in the meantime
             self.check()
-        self.position, self._in_doubt = entry.number, b""
+        self.position = entry.number
+        self._in_doubt = b""
         return entry.number
 
     def read(self, after: int) -> Iterator[Entry]:
@@ -152,7 +156,8 @@ class Log:
 
     def check(self) -> None:
         """Raise Superseded if another syncer has taken over, or OSError if the storage no longer holds this log."""
-        committed, numbers = self.position, self._numbers()
+        committed = self.position
+        numbers = self._numbers()
         last = max(numbers, default=0)
         if last > self.position and self.entry(last).takeovers != self._takeovers:
             raise self._superseded()
@@ -163,7 +168,8 @@ class Log:
     def truncate(self, upto: int, keep: range = range(0)) -> None:
         """Delete the entries up to number `upto`, except `keep`, takeovers and the last one. Raises Superseded."""
         self.check()
-        upto, kept = min(upto, self.position - 1), dict(self._takeovers)
+        upto = min(upto, self.position - 1)
+        kept = dict(self._takeovers)
         for number in self._numbers():
             if number <= upto and number not in kept and number not in keep:
                 self.storage.delete(entry_key(number))

@@ -22,7 +22,8 @@ class LogReader:
     """Reads each entry in a background thread, and calls `wake` when it is done."""
 
     def __init__(self, log: Log, wake: Callable[[], object]) -> None:
-        self._log, self._wake = log, wake
+        self._log = log
+        self._wake = wake
         self._results: SimpleQueue[Loaded] = SimpleQueue()
 
     def start(self, entry: int) -> None:

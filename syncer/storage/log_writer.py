@@ -9,7 +9,8 @@ from queue import Empty, Queue, SimpleQueue
 from ..protocol.write_ahead import Records
 from .log import Log
 
-RETRY_SECONDS, MAX_RETRY_SECONDS = 0.05, 1.0
+RETRY_SECONDS = 0.05
+MAX_RETRY_SECONDS = 1.0
 
 
 class LogWriter:
@@ -18,11 +19,13 @@ class LogWriter:
     def __init__(self, log: Log, wake: Callable[[], object]) -> None:
         self.error = ""
         """Why the latest attempt failed; '' if it succeeded."""
-        self._log, self._wake = log, wake
+        self._log = log
+        self._wake = wake
         self._entries: SimpleQueue[Records | None] = SimpleQueue()
         # Before Python 3.13, SimpleQueue.get() can block forever if its timeout expires before it starts to wait.
         self._results: Queue[int | Exception] = Queue()
-        self._closed, self._waking = threading.Event(), threading.Lock()
+        self._closed = threading.Event()
+        self._waking = threading.Lock()
         # A daemon, because a write to a hung file system must not prevent the exit.
         threading.Thread(target=self._run, name="log", daemon=True).start()
 

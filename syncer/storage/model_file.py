@@ -49,7 +49,8 @@ def save_model(model: GlobalModel, path: Path) -> None:
         SettingError: The file cannot be written.
     """
     layout = model.plan.layout
-    static, trained = dict(static_tensors(layout, model.static)), defaultdict(list)
+    static = dict(static_tensors(layout, model.static))
+    trained = defaultdict(list)
     for part, vector in zip(model.plan.fragments, model.public, strict=True):
         for span, view in zip(part.spans, views(part, vector), strict=True):
             trained[span.tensor.name].append((span, view))
@@ -119,7 +120,8 @@ def read_model(plan: Plan, path: Path, learners_model: GlobalModel | None = None
             vectors[-1] = learners_model.public[-1]
         return vectors, learners_model.static
     places = _places_of(path)
-    names, members = _names_in_file(plan, list(places)), defaultdict(list)
+    names = _names_in_file(plan, list(places))
+    members = defaultdict(list)
     for spec in plan.layout.tensors:
         name = next((names[n] for n in (spec.name, *spec.tied) if n in names), None)
         if name is not None:
@@ -207,7 +209,8 @@ def _names_in_file(plan: Plan, names: Sequence[str]) -> dict[str, str]:
     model's body, for Hugging Face models that were saved without their head.
     """
     wanted = [(spec.name, *spec.tied) for spec in plan.layout.tensors]
-    candidates, shorter = [{name: name for name in names}], {name: name for name in names}
+    candidates = [{name: name for name in names}]
+    shorter = {name: name for name in names}
     while shorter and len(fronts := {name.partition(".")[0] for name in shorter}) == 1 and fronts <= WRAPPER_NAMES:
         shorter = {name.partition(".")[2]: full for name, full in shorter.items()}
         candidates.append(shorter)

@@ -72,6 +72,7 @@ def find_origin(init: Path | None, neighbors: Iterable[str | Path | None] = ()) 
             if (setup := read_setup(storage)) is None and folder is None:
                 continue
             models = kept_models(storage, from_evaluator(folder.evaluations()) if folder else ())
-        model, absolute = find_model(models, wanted, run), Path(f"{folder.path if folder else storage}@{wanted}")
+        model = find_model(models, wanted, run)
+        absolute = Path(f"{folder.path if folder else storage}@{wanted}")
         return Origin(setup or candidate.setup(), model.step, folder, (str(storage), model), absolute)
     raise SettingError(f"--init finds no run at {' or '.join(places)}; pass the run's folder or storage")

@@ -25,7 +25,8 @@ def read_published(storage: Storage, settings: RunSettings, attempts: int = ATTE
         SettingError: The last published model cannot be restored, for example because the log is damaged.
         OSError: The storage failed.
     """
-    checkpoints, listed = Checkpoints(storage), storage.list(CHECKPOINT)
+    checkpoints = Checkpoints(storage)
+    listed = storage.list(CHECKPOINT)
     restored = checkpoints.restore(settings)
     if restored is None:
         return None

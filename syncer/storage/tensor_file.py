@@ -66,7 +66,9 @@ def read_tensors(chunks: Iterator[Bytes], size: int) -> dict[str, Tensor]:
 
     The checksum is known only at the end, so a corrupt header may raise ValueError, LookupError or TypeError.
     """
-    dtypes, tensors, current = {kind: DTYPE_OF[name] for name, kind in NAME_OF.items()}, {}, io.BytesIO()
+    dtypes = {kind: DTYPE_OF[name] for name, kind in NAME_OF.items()}
+    tensors = {}
+    current = io.BytesIO()
 
     def read(shape: Sequence[int], dtype: torch.dtype = torch.uint8) -> Tensor:
         nonlocal current

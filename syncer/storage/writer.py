@@ -150,7 +150,10 @@ class CheckpointWriter:
         return patiently(save) if self._closing else save()  # the last checkpoint gets no later retry
 
     def _write(self, job: Save) -> None:
-        began, number, size, error = time.monotonic(), 0, 0, ""
+        began = time.monotonic()
+        number = 0
+        size = 0
+        error = ""
         try:
             number, size = self._save(job)
         except Exception as failure:  # noqa: BLE001 training continues, and the failure is reported
@@ -169,7 +172,8 @@ class CheckpointWriter:
                 self._failures_in_a_row += 1
                 if self._job is None and not self._closing:
                     pause = min(self._retry_seconds * 2 ** min(failed, 10), RETRY_LIMIT_SECONDS)
-                    self._job, self._not_before = job, now + pause
+                    self._job = job
+                    self._not_before = now + pause
                 return
             if failed:
                 seconds = round(now - self._failing_since, 1)
