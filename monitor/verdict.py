@@ -32,6 +32,8 @@ EARLY_SHARE = 0.1
 WARM_UP_SHARE = 0.25
 """Fractions of the run's steps. After WARM_UP_SHARE, a loss that has not fallen raises a "not learning" alert. A flat
 validation loss suffices only if it was first measured within EARLY_SHARE, since it may have fallen before."""
+WARM_UP_STEPS = 50
+"""Nor is that alert raised before this step, unless the run has finished. A Trainer has reported few losses by then."""
 _DIVERGED = "The model has diverged"
 
 Curve = Sequence[tuple[int, float | None]]
@@ -83,7 +85,7 @@ def _judge_losses(status: RunStatus, records: Sequence[Record], run: str) -> Ver
         message = f"every learner has diverged, so the model may be damaged; {remedy}"
         return Verdict("critical", None, "", "No loss is finite", Alert("model", "critical", _DIVERGED, message))
     # The global model lags the learners by up to a cycle, which is much of a short run.
-    fall_due_at = max(WARM_UP_SHARE * steps, 2 * (status.metrics.sync_every or 0))
+    fall_due_at = max(WARM_UP_SHARE * steps, WARM_UP_STEPS, 2 * (status.metrics.sync_every or 0))
     # A run that starts from a checkpoint may have converged already.
     is_late = not start and (status.metrics.state == "finished" or step >= fall_due_at)
     # A run that has crashed has no summary, so the flag comes from its history.

@@ -105,16 +105,16 @@ def describe_finished_run(config: SyncerConfig, core: SyncerCore) -> str:
     """Return a message that says where a finished run's model is, and how to train again."""
     model = f"in {config.storage}" if config.storage else config.directory.parent / "model.safetensors"
     if core.wal.durable.ended_early == OUT_OF_TIME:
-        limit = "--max-time"
+        limit = "--max-time (DILOCO_MAX_TIME)"
     elif config.settings.epochs:
-        limit = f"--epochs above {config.settings.epochs:g}"
+        limit = f"--epochs (DILOCO_EPOCHS) above {config.settings.epochs:g}"
     else:
-        limit = f"--steps above {config.settings.steps}"
+        limit = f"--steps (DILOCO_STEPS) above {config.settings.steps}"
     return (
         f"run {config.settings.run} has already finished, at step {core.rounds.clock.t}, and its model is {model}. To "
         "train a new model, choose another run name (DILOCO_RUN, or `run` in Helm), and another output directory if "
         f"your script has one. To continue this run, raise {limit}. To send the final model to learners that missed "
-        "it, pass --serve-finished"
+        "it, pass --serve-finished (DILOCO_SERVE_FINISHED)"
     )
 
 

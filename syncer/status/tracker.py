@@ -347,15 +347,18 @@ def _short_job(rounds: Rounds) -> dict[str, str]:
     steps = [row.local_steps or 0 for row in learner_rows(rounds) if row.tokens_merged and row.name != FORGOTTEN]
     if rounds.shared is None or len(steps) < 2:
         return {}
-    if rounds.shared.job.are_too_few(max(steps)):
-        cause = f"each learner took at most {max(steps)} steps"
+    # Containers return from a pause under new names, each with a part of the steps. Then only the plan is reliable.
+    has_resumed = rounds.term > 1
+    most_steps = max(*steps, rounds.settings.steps) if has_resumed else max(steps)
+    if rounds.shared.job.are_too_few(most_steps):
+        cause = f"each learner took at most {most_steps} steps"
     elif _cycle(rounds) < FEW_CYCLES:
         cause = f"the learners merged their work fewer than {FEW_CYCLES} times"
     else:
         return {}
     message = (
-        f"{cause}, and a job this short can end with a higher loss than on one machine; compare the two, or use "
-        "gradient accumulation or fewer learners"
+        f"{cause}, and a job this short can end with a higher loss than on one machine; compare the two, or train "
+        "for longer"
     )
     return {"short_job": message}
 

@@ -126,3 +126,14 @@ def test_a_loss_that_has_recovered_only_partly_or_only_once_has_risen(losses: li
 
 def test_one_spike_does_not_excuse_a_later_rise() -> None:
     assert verdict("training", [*line(5.5, 2.5, 2.2), 6.0, 5.0, 4.0, *line(2.2, 2.1, 2.0, 2.0, 2.8)]).has_risen
+
+
+@pytest.mark.parametrize(("state", "warns"), [("running", False), ("finished", True)])
+def test_the_first_few_losses_of_a_short_job_raise_no_alert(state: str, *, warns: bool) -> None:
+    losses = [None] * 10 + [5.23] * 4 + [5.28] * 2
+    samples: list[dict[str, Any]] = [
+        {"kind": "sample", "step": step, "loss": loss, "loss_should_fall": True, "logged": {}}
+        for step, loss in enumerate(losses)
+    ]
+    metrics = RunMetrics(run="r", state=state, step=15, steps_total=40)
+    assert (judge(RunStatus(metrics=metrics, evaluations=[]), samples, "r").alert is not None) == warns

@@ -16,7 +16,7 @@ from decoupled_diloco.common.epochs import Job
 from decoupled_diloco.common.net.messages import Message
 from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.learner.length import script_length
-from diloco_lab.simulator.network import NetworkPath
+from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
 from scripted_run import Learner, Run
 
@@ -155,6 +155,21 @@ def test_a_short_job_without_accumulation_keeps_most_of_its_steps(learners: int,
         script.add(name, 1)
     script.finish(passes)
     assert [len(sizes) for sizes in script.sizes.values()] == pytest.approx([steps] * learners, abs=4)
+
+
+@pytest.mark.parametrize(("learners", "is_replaced", "warns"), [(2, False, False), (2, True, False), (8, False, True)])
+def test_the_summary_warns_only_if_the_floor_is_missed(learners: int, *, is_replaced: bool, warns: bool) -> None:
+    script = Script(learners, rows=120, storage=VirtualStorage())
+    for name in "abcdefgh"[:learners]:
+        script.add(name, 1, seconds=1, dies_at=40 * is_replaced)
+        if is_replaced:  # as containers are after a pause
+            script.add(f"new-{name}", 1, seconds=1, at=80)
+    if is_replaced:
+        script.run.network.at(70, lambda: script.run.network.kill_syncer(1))
+    script.run.finish()
+    status = script.run.network.syncer.status.latest
+    assert status is not None
+    assert ("short_job" in status.run.warnings) == warns
 
 
 @pytest.mark.parametrize(
