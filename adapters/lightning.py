@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -151,7 +152,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         if _callbacks(trainer, "StochasticWeightAveraging"):
             raise SettingError(
                 "StochasticWeightAveraging would replace the run's schedule and weights with this learner's own; "
-                "remove it, or use WeightAveraging"
+                "remove it"
             )
         require_names(_package(trainer), trainer, _TRAINER_NAMES)
         for kind, names in _CALLBACK_NAMES.items():
@@ -484,7 +485,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             saved = _newest_checkpoint(saver) if trainer.is_global_zero else {}
             state = saved["callbacks"].get(saver.state_key) if saved.get(_RUN_KEY) == self._run else None
             if state := trainer.strategy.broadcast(state):
-                saver.load_state_dict(state)
+                saver.load_state_dict(deepcopy(state))  # its scores are mapped from a file that will be overwritten
 
     def _show_run_progress(self, draw: Callable[..., None], trainer: Trainer, *args: Any) -> None:
         """Make the progress bar count global steps instead of the batches of an epoch."""

@@ -50,6 +50,7 @@ FEW_STEPS = 100
 FEW_CYCLES = 5
 """A job gets a warning if those limits leave it FEW_STEPS steps per learner, or if it has fewer than FEW_CYCLES cycles.
 Such jobs have ended worse than on one machine."""
+SHORT_JOB_ADVICE = "compare the two, and see docs/train/run-length.md#short-jobs"
 ENOUGH_FRACTION = 0.55
 """A learner that takes this fraction of its script's steps gets no warning about having too few."""
 MOST_STEPS = 0.85
@@ -161,7 +162,7 @@ class Job(NamedTuple):
                 )
             text += " (--compensation off prevents that)"
         if self.are_too_few(steps):
-            text += "; so few steps can end worse than on one machine, so use gradient accumulation or fewer learners"
+            text += f"; so few steps can end worse than on one machine, so {SHORT_JOB_ADVICE}"
         return text
 
 

@@ -33,11 +33,11 @@ log = get_logger("up")
 
 JOIN_NOTICE_SECONDS = 60.0
 """Time after which the user is told that a script has not joined."""
+# Time between the stop signal and SIGKILL for, respectively: the syncer; the evaluator and learners with nothing to
+# save; the broker and Redis. The syncer saves about 1 GB per 100 million parameters.
 _SYNCER_STOP_SECONDS = 600.0
 _LEARNERS_STOP_SECONDS = 2.0
 _REST_STOP_SECONDS = 1.0
-"""Time between the stop signal and SIGKILL for, respectively: the syncer; the evaluator and learners with nothing to
-save; the broker and Redis. The syncer saves about 1 GB per 100 million parameters."""
 _LEARNERS_SAVE_SECONDS = 30.0
 """Shutdown timeout for learners that may be uploading their work and saving their state."""
 _LEARNERS_FINISH_SECONDS = 20.0

@@ -29,10 +29,10 @@ from ..common.errors import DilocoError, MissingLibrary, SettingError, Unavailab
 
 SEQUENCE_LENGTH = 512
 BATCH_SEQUENCES = 4
+# Default peak learning rates with --model: for LoRA, full fine-tuning and --from-scratch.
 LORA_LR = 2e-4
 FULL_LR = 2e-5
 SCRATCH_LR = 3e-4
-"""Default peak learning rates with --model: for LoRA, full fine-tuning and --from-scratch."""
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*")
 _SMALL_FILES = ["*.json", "*.jinja", "*.txt", "*.model"]
 _LOCAL_ERRORS = (errno.ENOSPC, errno.EIO, errno.ENETUNREACH, errno.EHOSTUNREACH)

@@ -43,9 +43,9 @@ RECEIPT_CHUNKS = 4096
 """Maximum number of an upload's missing chunks that the syncer can request again in one Receipt."""
 FINGERPRINTED_BATCHES = 32
 """Number of its first batches whose hashes a learner reports, so that the syncer can detect duplicated data."""
+# The number of rows in a RowSample, and its maximum number of columns.
 SAMPLED_ROWS = 16
 SAMPLED_COLUMNS = 16
-"""The number of rows in a RowSample, and its maximum number of columns."""
 PROBE_BYTES = 2**18
 """Maximum bytes of padding that one Ping can request from the broker to measure bandwidth."""
 MAX_DATA_BYTES = 260 * 2**20

@@ -155,9 +155,9 @@ FILES_PER_THREAD = 2
 FILES_PER_SOCKET = 4
 """File descriptors that libzmq opens: CONTEXT_FILES per context, FILES_PER_THREAD per I/O thread, and FILES_PER_SOCKET
 per socket with its connection and monitor."""
+# The file descriptors and the threads that pyzmq adds at the first zero-copy send, to track the payload's memory.
 PYZMQ_FILES = 7
 PYZMQ_THREADS = 3
-"""The file descriptors and the threads that pyzmq adds at the first zero-copy send, to track the payload's memory."""
 
 
 def check_sockets(

@@ -25,9 +25,9 @@ from ...common.errors import DilocoError, PeerLost
 from .shared_errors import packed
 from .streams import Stream
 
+# Sizes of rank 0's secret token, and of a connecting rank's first message: token, rank (4 bytes), stream (1).
 TOKEN_BYTES = 32
 GREETING_BYTES = 32 + 5
-"""Sizes of rank 0's secret token, and of a connecting rank's first message: token, rank (4 bytes), stream (1)."""
 STREAMS = 2
 """Streams per rank: one for its training thread, and one for its background thread."""
 POLL_SECONDS = 0.05

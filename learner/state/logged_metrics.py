@@ -93,7 +93,7 @@ class PendingMetrics:
         """Return the fields of a Metrics message with the items that the syncer has not confirmed."""
         with self._lock:
             confirmed = self._confirmed
-            (sample_number, sample) = self._row_sample
+            sample_number, sample = self._row_sample
             return {
                 "upload": self._count,
                 "values": tuple(row for number, row in self._rows.values() if number > confirmed),

@@ -102,9 +102,9 @@ class RunClock:
         """The highest estimate of the global step so far, which keeps the reported progress from going backward."""
         self._counted = 0.0
         """Like `_estimate`, except that a local step is never worth more than one global step."""
+        # The global step from which the estimate extrapolates, and when it arrived from the syncer.
         self._reported_step = 0
         self._reported_at = 0.0
-        """The global step from which the estimate extrapolates, and when it arrived from the syncer."""
         self._trained = 0.0
         """This learner's training since the syncer last reported a step, converted to global steps."""
         self._local_steps = self._local_steps_at_report = 0

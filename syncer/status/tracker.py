@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
-from ...common.epochs import FEW_CYCLES
+from ...common.epochs import FEW_CYCLES, SHORT_JOB_ADVICE
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed
 from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Who
 from ...common.run.metrics import FORGOTTEN, LearnerMetrics, LoggedValue, RunMetrics, Status
@@ -348,18 +348,16 @@ def _short_job(rounds: Rounds) -> dict[str, str]:
     if rounds.shared is None or len(steps) < 2:
         return {}
     # Containers return from a pause under new names, each with a part of the steps. Then only the plan is reliable.
-    has_resumed = rounds.term > 1
-    most_steps = max(*steps, rounds.settings.steps) if has_resumed else max(steps)
+    may_have_paused = rounds.term > 1
+    planned_steps = rounds.settings.steps - rounds.settings.start_step
+    most_steps = max(*steps, planned_steps) if may_have_paused else max(steps)
     if rounds.shared.job.are_too_few(most_steps):
         cause = f"each learner took at most {most_steps} steps"
     elif _cycle(rounds) < FEW_CYCLES:
         cause = f"the learners merged their work fewer than {FEW_CYCLES} times"
     else:
         return {}
-    message = (
-        f"{cause}, and a job this short can end with a higher loss than on one machine; compare the two, or train "
-        "for longer"
-    )
+    message = f"{cause}, and a job this short can end with a higher loss than on one machine; {SHORT_JOB_ADVICE}"
     return {"short_job": message}
 
 

@@ -48,7 +48,8 @@ def test_the_unchanged_trl_command_trains_on_two_learners(tmp_path: Path) -> Non
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     assert all(tensor.any() for tensor in first.values()), "LoRA's B matrices start at zero"
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
-    assert summary["passes_total"] == 1 <= summary["passes"] < 1.5, "separate copies would make two passes"
+    assert 1 <= summary["passes_total"] < 1.4, "the faster learner takes two thirds of the steps"
+    assert 1 <= summary["passes"] < summary["passes_total"] + 0.5 < 2, "separate copies would make two passes"
 
 
 SITES = """

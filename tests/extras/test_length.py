@@ -160,7 +160,8 @@ def test_both_callbacks_share_the_rows_and_scale_the_rate(tmp_path: Path, ranks:
     assert (len(logs), len(visits), min(visits.values())) == (2 * ranks, 1203, 2), up.output
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
     assert summary["passes"] == pytest.approx(visits.total() / 1203, abs=0.05)
-    assert summary["passes"] < 2.4
+    planned = 2 if ranks == 1 else 2 * 4 / 3  # with two ranks, the job is short enough for the floor on its steps
+    assert summary["passes"] < planned + 0.4
     for rates in ([float(rate) for rate, *_ in log] for log in logs):
         assert max(rates) <= 1e-3
         assert sum(rates) / len(rates) > 0.55e-3, "the script's own decay has a mean of 0.5e-3"
