@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from functools import lru_cache
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any
 
 import numpy as np
@@ -25,8 +25,9 @@ from .batches import SEEDS, samplers_of
 
 MAX_INDICES = 5_000_000
 """Larger epochs are not listed. An index takes about 40 bytes, and two epochs are kept."""
-ROTATION = (5**0.5 - 1) / 2
-"""The fraction by which each epoch is rotated against the previous one. The golden ratio spreads them most evenly."""
+SEGMENTS = 16
+"""An epoch is reordered in this many parts. Most batches then keep their neighbors, and two learners rarely coincide
+for longer than one part. Rotating the epoch would be simpler, but at an unlucky distance, they would never part."""
 
 
 class SharedBatches:
@@ -42,9 +43,9 @@ class SharedBatches:
         run_seed: Seeds the order that all learners share.
 
     Attributes:
-        rotates_epochs: Whether each epoch starts at a different batch. Learners are often whole epochs apart, so with a
-            sampler that does not shuffle, they would otherwise train on the same batch at the same time. Set it before
-            iterating, to the same value on all learners.
+        reorders_epochs: Whether each epoch after the first has its own order. Learners are often whole epochs apart, so
+            with a sampler that does not shuffle, they would otherwise train on the same batch at the same time. Set it
+            before iterating, to the same value on all learners.
     """
 
     def __init__(self, original: Any, queue: RowQueue, positions: int, run_seed: int) -> None:
@@ -52,7 +53,7 @@ class SharedBatches:
         self._queue = queue
         self._positions = positions
         self._run_seed = run_seed
-        self.rotates_epochs = False
+        self.reorders_epochs = False
         self._length = len(original)
         self._chain = [original, *samplers_of(original)]
         self._block = max(getattr(each, "repeat_count", 1) for each in self._chain)
@@ -145,8 +146,11 @@ class SharedBatches:
         if is_endless:
             batches = batches[: self._length]
         blocks = len(batches) // self._block
-        first = int(epoch * ROTATION % 1 * blocks) if self.rotates_epochs else 0
-        return batches[first * self._block : blocks * self._block] + batches[: first * self._block]
+        starts = [blocks * index // SEGMENTS * self._block for index in range(SEGMENTS + 1)]
+        segments = [batches[start:stop] for start, stop in pairwise(starts)]
+        if self.reorders_epochs and epoch:
+            random.Random(f"{self._run_seed} {epoch}").shuffle(segments)
+        return [batch for segment in segments for batch in segment]
 
 
 @contextmanager

@@ -255,7 +255,7 @@ class Training:
             return False
         original = getattr(base, name)
         shared = SharedBatches(original, queue, job.rows or round(job.total / job.epochs), session.settings.seed)
-        shared.rotates_epochs = session.adapter.initial_learners() > 1
+        shared.reorders_epochs = session.adapter.initial_learners() > 1
         of_ranks = session.adapter.gather((len(shared), shared.checksum()))
         lengths, checksums = map(set, zip(*of_ranks, strict=True))
         # Ranks that differ only by their random seeds would all get the same batches.

@@ -64,7 +64,7 @@ def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
     queue.assign(Assignment(Job(ROWS, 2, 2 * ROWS, 26), JobState(0, 0, 2, 1), 2, ranges))
     shared = SharedBatches(sampler, queue, ROWS, run_seed=0)
     assert shared.checksum() is not None
-    shared.rotates_epochs = True
+    shared.reorders_epochs = True
     while not queue.is_exhausted:
         for batch, _ in itertools.pairwise(itertools.chain(shared, [[]])):  # reads one batch ahead
             batches.append(batch)
@@ -96,12 +96,14 @@ def test_each_batch_is_trained_once_wherever_the_assignments_end(
     assert sorted(row for batch in batches for row in batch) == sorted(2 * visits * list(range(ROWS)))
 
 
-def test_learners_that_are_an_epoch_apart_get_different_batches_without_shuffling() -> None:
+def test_learners_in_different_epochs_get_mostly_different_batches_without_shuffling() -> None:
     sampler = BatchSampler(range(ROWS), 2, drop_last=False)
     first = train(sampler, ((0, ROWS),))
     second = train(sampler, ((ROWS, 2 * ROWS),))
     assert first == list(sampler)
-    assert all(one != other for one, other in zip(first, second, strict=True))
+    for distance in range(len(first)):
+        shifted = first[distance:] + first[:distance]
+        assert sum(one == other for one, other in zip(shifted, second, strict=True)) <= len(first) / 4
 
 
 def test_blocks_stay_whole() -> None:
