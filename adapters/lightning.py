@@ -485,7 +485,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             saved = _newest_checkpoint(saver) if trainer.is_global_zero else {}
             state = saved["callbacks"].get(saver.state_key) if saved.get(_RUN_KEY) == self._run else None
             if state := trainer.strategy.broadcast(state):
-                saver.load_state_dict(deepcopy(state))  # its scores are mapped from a file that will be overwritten
+                state = deepcopy(state)  # its scores are mapped from a file that will be overwritten
+                # Lightning ignores the state of another directory. It never deletes the files in one.
+                saver.load_state_dict(state | {"dirpath": saver.dirpath})
 
     def _show_run_progress(self, draw: Callable[..., None], trainer: Trainer, *args: Any) -> None:
         """Make the progress bar count global steps instead of the batches of an epoch."""
@@ -685,9 +687,12 @@ def _own_steps(trainer: Trainer) -> int:
 
 
 def _newest_checkpoint(saver: Any) -> dict[str, Any]:
-    """Return the newest checkpoint in a ModelCheckpoint's directory, or an empty one if it cannot be read safely."""
+    """Return the newest checkpoint of a ModelCheckpoint, or an empty one if it cannot be read safely."""
+    directory = Path(saver.dirpath)
+    is_versioned = directory.parent.name.startswith("version_")  # by default, each start gets a new directory
+    directories = directory.parents[1].glob(f"version_*/{directory.name}") if is_versioned else [directory]
     try:
-        files = [each for each in Path(saver.dirpath).glob(f"*{saver.FILE_EXTENSION}") if each.is_file()]
+        files = [file for each in directories for file in each.glob(f"*{saver.FILE_EXTENSION}") if file.is_file()]
         newest = max(files, key=os.path.getmtime, default=None)
         checkpoint = torch.load(newest, "cpu", weights_only=True, mmap=True) if newest else {}
     except (OSError, RuntimeError, pickle.UnpicklingError):

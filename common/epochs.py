@@ -142,6 +142,9 @@ class Job(NamedTuple):
         divides_steps = steps < MOST_STEPS * self.steps
         if learners == 1:
             text = f"the run has {work}, which any learners that join will share"
+        elif self.start_fraction:
+            steps_left = round_up((1 - self.start_fraction) * steps)
+            text = f"{learners} learners share the rest of {work}, about {steps_left} steps each"
         else:
             text = f"{learners} learners share {work}, about {steps} steps each"
             if divides_steps:

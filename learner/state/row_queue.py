@@ -49,7 +49,7 @@ class Assignment(NamedTuple):
     job: Job
     state: JobState
     speedup: float
-    """The rows per second of all learners, divided by this learner's; 0 if no rows are assigned to it."""
+    """The rows that all learners are assumed to train on for each row of this one; 0 if no rows are assigned to it."""
     ranges: tuple[Range, ...]
     share: float = 1.0
     """This learner's part of the global batch."""
@@ -62,7 +62,11 @@ class Assignment(NamedTuple):
         own = next((each for each in heartbeat.assignments if (each.name, each.incarnation) == who), None)
         if own is None:
             return cls(heartbeat.job, heartbeat.job_state, 0.0, ())
-        return cls(heartbeat.job, heartbeat.job_state, own.speedup, own.ranges, own.share)
+        # Never assume that the others are faster. After two steps of compiling, the syncer may believe that they are
+        # fifty times as fast, and a few ordinary steps would then move this learner's schedule to its end for good.
+        # A learner that really is slow loses nothing, because heartbeats bring it up to date during its steps.
+        speedup = min(own.speedup, len(heartbeat.assignments))
+        return cls(heartbeat.job, heartbeat.job_state, speedup, own.ranges, own.share)
 
     @classmethod
     def from_lists(cls, values: Any) -> Assignment:

@@ -432,6 +432,20 @@ def test_the_last_checkpoint_is_final_after_a_restart(run: SyncerRun, library: s
     assert torch.equal(saved, final_weight(run))
 
 
+def test_a_restarted_learner_remembers_the_best_checkpoint_of_an_earlier_log_version(run: SyncerRun) -> None:
+    def train(script: Script) -> Any:
+        saver = pl.callbacks.ModelCheckpoint(monitor="loss", mode="max", save_last=True)  # so the first is the best
+        script.train(saver, enable_checkpointing=True, logger=pl.loggers.CSVLogger("logs"))
+        return saver
+
+    before = train(Script("lightning", run.address, during_step=lambda script: script.stop_after(25), stop_run=False))
+    after = train(Script("lightning", run.address))
+    assert after.best_model_path == before.best_model_path
+    assert Path(after.best_model_path).exists()
+    assert "version_1" in after.last_model_path
+    assert torch.equal(torch.load(after.last_model_path)["state_dict"]["net.linear.weight"], final_weight(run))
+
+
 def test_a_restarted_learner_keeps_the_last_checkpoint_of_another_job(run: SyncerRun) -> None:
     train_and_save(Script("lightning", None))
     older = Path("out/last.ckpt").read_bytes()

@@ -47,9 +47,10 @@ def test_a_divided_batch_keeps_the_steps_and_the_loss_of_one_machine() -> None:
     assert (shared.loss, shared.steps, shared.rows) == pytest.approx((alone.loss, 60, 0.5), rel=0.05)
 
 
-def test_the_results_page_has_the_table_of_the_short_jobs() -> None:
+@pytest.mark.parametrize("name", ["short-jobs", "without-accumulation", "without-floor"])
+def test_the_results_page_has_the_table_of_the_short_jobs(name: str) -> None:
     page = (DOCS / "method" / "results.md").read_text("utf-8")
-    assert improvement_table(read_results(DOCS / "results" / "short-jobs.jsonl")) in page
+    assert improvement_table(read_results(DOCS / "results" / f"{name}.jsonl")) in page
 
 
 def test_the_results_page_has_the_table_of_the_published_rows() -> None:

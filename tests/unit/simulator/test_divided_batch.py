@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from random import Random
 from statistics import mode
@@ -219,6 +220,24 @@ def test_max_steps_ends_sooner_but_a_short_job_keeps_its_steps(
     assert script.sizes["a"] == [size] * len(script.sizes["a"])
     assert len(script.sizes["a"]) == pytest.approx(steps, rel=0.05 if learners > 1 else 0)
     assert (script.rate_excess > 0.01) == (steps == max_steps / 2)
+
+
+def test_slow_first_steps_do_not_move_a_learner_s_schedule_ahead() -> None:
+    run = Run(2)
+    leads = []
+
+    def train(first_seconds: list[float], me: Learner) -> None:
+        sampler = me.session.sampler(range(400))
+        for _ in (row for _ in range(10) for row in sampler):
+            me.spend(first_seconds.pop() if first_seconds else 0.1)
+            assert run.rounds.shared is not None
+            leads.append(me.session.progress.fraction - run.rounds.shared.trained_epochs)
+            if not me.session.step(1):
+                return
+
+    length = script_length(None, 1, 400, shared_data=True, dataset_size=400)
+    run.finish(run.add("a", length, partial(train, [])), run.add("b", length, partial(train, [5.0, 5.0])))
+    assert max(leads) < 0.1
 
 
 class DistantPath(NetworkPath):
