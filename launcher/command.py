@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 
 from typing_extensions import Self
@@ -18,6 +19,8 @@ from ..common.files import write_text
 from ..common.run.folder import RunFolder
 
 _FILE = "command.json"
+_PLAIN_WORD = re.compile(r"[\w./][\w./-]*")
+"""Neither an option, nor an assignment or a URL."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,11 @@ class Command:
 
     def for_learner(self, name: str) -> list[str]:
         return expand(self.words, name)
+
+    def abbreviated(self) -> list[str]:
+        """Return the program and its script or subcommand, such as `trl sft ...`. The arguments may contain secrets."""
+        shown = list(takewhile(_PLAIN_WORD.fullmatch, self.words[:2]))
+        return shown if len(shown) == len(self.words) else [*shown, "..."]
 
     def save(self, folder: RunFolder) -> None:
         """Save the command for --resume. Only the owner can read the file, because arguments may contain secrets."""

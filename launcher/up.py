@@ -159,8 +159,7 @@ def _print_start(supervisor: Supervisor, dashboard: Dashboard, access: RemoteAcc
 def _how_to_join(supervisor: Supervisor, *, is_terminal: bool) -> list[str]:
     """Return the lines that explain how to add a learner.
 
-    The user's command is omitted, because it may contain secrets. The invitation is shown only on a terminal, because
-    redirected output ends up in logs.
+    The invitation is shown only on a terminal, because redirected output ends up in logs.
     """
     config = supervisor.prepared.config
     task = supervisor.prepared.setup.task
@@ -174,7 +173,9 @@ def _how_to_join(supervisor: Supervisor, *, is_terminal: bool) -> list[str]:
     else:
         words = ["join", "INVITATION"]
         lines += [f"  invitation:   it is secret, and this is not a terminal; to show it: diloco invite {folder}"]
-    words += [*config.script_flags(), "--", "python", "YOUR_SCRIPT.py"] if task is None else join_inputs(task, config)
+    command = supervisor.prepared.command
+    script = ["python", "YOUR_SCRIPT.py"] if command is None else command.abbreviated()
+    words += [*config.script_flags(), "--", *script] if task is None else join_inputs(task, config)
     brings_own_weights = words[0] == "join" if task is None else "--model" in words
     if brings_own_weights and not config.learners:
         lines += ["  note:         one learner must add --share-model, which uploads its initial weights to this run"]

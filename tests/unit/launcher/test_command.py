@@ -92,6 +92,19 @@ def test_a_script_that_cannot_finish_the_run_stops_it(
     assert shown == ["[learner-1] last words"] * starts
 
 
+@pytest.mark.parametrize(
+    ("command", "shown"),
+    [
+        ("sh train.sh", "sh train.sh"),
+        ("sh train.sh secret", "sh train.sh ..."),
+        ("sh -c secret", "sh ..."),
+        ("env TOKEN=secret sh", "env ..."),
+    ],
+)
+def test_the_join_hint_names_the_command_without_its_arguments(command: str, shown: str) -> None:
+    assert Command(command.split(), Path.cwd()).abbreviated() == shown.split()
+
+
 def test_a_script_whose_session_diverged_is_not_restarted(start: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(
         "from decoupled_diloco.common.errors import Diverged\n"
