@@ -13,7 +13,8 @@ from diloco_lab.simulator.network import VirtualStorage
 from scripted_run import Learner, Run
 
 STEPS = ScriptLength(100)
-EPOCH = script_length(None, 1, 200, shared_data=True, dataset_size=800)
+EPOCHS = script_length(None, 4, 50, shared_data=True, dataset_size=200)
+"""With this many epochs, two learners make no extra passes."""
 
 
 def finished_after_a_lie(length: ScriptLength, **claims: Any) -> Run:
@@ -38,7 +39,7 @@ def test_a_step_beyond_the_end_is_ignored(step: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("length", "claims"), [(STEPS, {"t": 100}), (EPOCH, {"trained": ((0, MAX_COUNT),)})], ids=["step", "rows"]
+    ("length", "claims"), [(STEPS, {"t": 100}), (EPOCHS, {"trained": ((0, MAX_COUNT),)})], ids=["step", "rows"]
 )
 def test_a_run_that_a_false_report_ended_can_be_extended(length: ScriptLength, claims: dict[str, Any]) -> None:
     run = finished_after_a_lie(length, **claims)
