@@ -45,7 +45,12 @@ SHORTEST = -1
 """The values of `sync_every` for --sync-every adaptive (the default) and --sync-every shortest."""
 SYNC_EVERY_NAMES = {ADAPTIVE: "adaptive", SHORTEST: "shortest"}
 USUAL_SYNC_EVERY = 24
-"""The paper's sync interval (H). It is an adaptive run's default number of fragments, and usually its initial H."""
+"""The paper's sync interval (H). It is a large model's default number of fragments, and usually the initial H."""
+FRAGMENT_PARAMETERS = 200_000
+FEWEST_FRAGMENTS = 4
+"""By default, a small model gets one fragment per FRAGMENT_PARAMETERS, but at least FEWEST_FRAGMENTS. With smaller
+fragments, the fixed cost of each merge slows the run. Larger ones take too long to cross a slow link: this size is
+0.1 MB in int4, or 0.08 s at 10 Mbit/s."""
 SHORT_RUN_CYCLES = 40
 SHORT_RUN_SYNC_EVERY = 12
 """A short adaptive run lowers its sync interval so that every fragment is merged SHORT_RUN_CYCLES times, but not below
@@ -57,8 +62,8 @@ and the syncer have been measured and allow it. The number of cycles bounds the 
 SHORTEST_SYNC_EVERY = 3
 SHORTEST_FRAGMENTS = 12
 """With --sync-every shortest, the sync interval is at least SHORTEST_SYNC_EVERY steps: a learner needs one each to send
-a delta, apply the merge and do new work. The model has SHORTEST_FRAGMENTS fragments by default, because more would cost
-too many merges per step."""
+a delta, apply the merge and do new work. The model has up to SHORTEST_FRAGMENTS fragments by default, because more
+would cost too many merges per step."""
 MAX_TENSORS = 100_000
 """Maximum number of tensors in a model."""
 HEARTBEAT_SECONDS = 1.0
@@ -290,8 +295,8 @@ class RunSettings(Settings):
     while the links or the syncer need it. shortest: also as few as 3 if they allow it, for up to 8 times the traffic.
     A number fixes H."""
     fragments: int = setting(0, at_least=0, at_most=MAX_FRAGMENTS)
-    """Number of fragments to split the model into (P). 0 = 24 (12 with --sync-every shortest, or else a fixed
-    --sync-every), but at most one per tensor."""
+    """Number of fragments to split the model into (P). 0 = one per 200,000 trainable parameters, from 4 to 24 (to 12
+    with --sync-every shortest), or one per step of a fixed --sync-every; but at most one per tensor."""
     overlap: int = setting(2, at_least=1)
     """Number of rounds that may be open at once (tau), in addition to those that the measured latency and lead times
     require. Must be less than --fragments, or 1 with a single fragment."""
@@ -366,10 +371,18 @@ class RunSettings(Settings):
             return min(USUAL_SYNC_EVERY, max(SHORT_RUN_SYNC_EVERY, for_enough_cycles))
         return USUAL_SYNC_EVERY if self.sync_every == SHORTEST else self.sync_every
 
-    @property
-    def default_fragments(self) -> int:
-        """The default number of fragments, given enough tensors. It is fixed before the run's length is known."""
-        return {ADAPTIVE: USUAL_SYNC_EVERY, SHORTEST: SHORTEST_FRAGMENTS}.get(self.sync_every, self.sync_every)
+    def default_fragments(self, parameters: int, tensors: int = MAX_TENSORS) -> int:
+        """Return the default number of fragments (P), which is chosen before the run's length and links are known.
+
+        Args:
+            parameters: The number of trainable parameters.
+            tensors: The number of tensors, since each fragment needs at least one.
+        """
+        if not self.adapts:
+            return min(self.sync_every, tensors, MAX_FRAGMENTS)  # one merge per step, as in the paper
+        fewest = max(FEWEST_FRAGMENTS, self.overlap + 1)  # or `resolved_overlap` would lower --overlap
+        most = SHORTEST_FRAGMENTS if self.sync_every == SHORTEST else USUAL_SYNC_EVERY
+        return min(max(parameters // FRAGMENT_PARAMETERS, fewest), most, tensors)
 
     def rebases(self, steps: int) -> bool:
         """Return whether a learner that adopts a merge keeps the `steps` that it has taken since its delta."""

@@ -11,7 +11,7 @@ import heapq
 import math
 from collections.abc import Sequence
 
-from ..config import MAX_FRAGMENTS
+from ..config import RunSettings
 from ..errors import SettingError
 from .fragments import ALIGN, Fragment, Layout, Plan, TensorSpan
 
@@ -22,9 +22,9 @@ _Part = tuple[int, range | None]
 """A piece of a fragment: a tensor's index in `layout.trainable`, and a range of its rows (None for all rows)."""
 
 
-def default_fragments(layout: Layout, sync_every: int) -> int:
-    """Return the default number of fragments: one per step of the sync interval, but at most one per tensor."""
-    return min(sync_every, len(layout.trainable) + _buffer_fragments(layout), MAX_FRAGMENTS)
+def default_fragments(layout: Layout, settings: RunSettings) -> int:
+    """Return the number of fragments for a run without --fragments. It includes the one for averaged buffers."""
+    return settings.default_fragments(layout.parameters, len(layout.trainable) + _buffer_fragments(layout))
 
 
 def _buffer_fragments(layout: Layout) -> int:

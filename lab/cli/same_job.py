@@ -30,6 +30,7 @@ from decoupled_diloco.common.process.stdio import echo
     help="Folder for the results.",
 )
 @click.option("--unscaled", is_flag=True, help="Add a control without compensation or shared rows.")
+@click.option("--half", is_flag=True, help="Add a control: one trainer that uses half of each batch.")
 def same_job(
     names: tuple[str, ...],
     learners: tuple[int, ...],
@@ -38,6 +39,7 @@ def same_job(
     out: Path,
     *,
     unscaled: bool,
+    half: bool,
 ) -> None:
     """Compare the final loss of one epoch on one machine, and shared by several learners.
 
@@ -59,6 +61,8 @@ def same_job(
     trials = []
     for seed, name in product(seeds, names or JOBS):
         trials.append(Trial(name, "alone", 1, seed))
+        if half:
+            trials.append(Trial(name, "half", 1, seed))
         for count in learners:
             trials.append(Trial(name, "default", count, seed))
             if unscaled:

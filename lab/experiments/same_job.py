@@ -36,8 +36,9 @@ from ..simulator.network import TERM, NetworkPath, VirtualNetwork
 from ..simulator.scripts import ScriptedLearner
 from .jobs import Problem, TrainingJob, loss_of
 
-Method = Literal["alone", "default", "unscaled"]
-"""alone: the script without a run. unscaled: no compensation, and each learner shuffles all rows by itself."""
+Method = Literal["alone", "half", "default", "unscaled"]
+"""alone: the script without a run. half: the same with half of each batch, which is the work of one of two learners.
+unscaled: no compensation, and each learner shuffles all rows by itself."""
 SETTINGS: Mapping[Method, Mapping[str, Any]] = {
     "default": {},
     "unscaled": {"compensation": "off", "adopt": "overwrite"},
@@ -73,8 +74,11 @@ def train(job: TrainingJob, trial: Trial, text: Path | None = None) -> Result:
     initial_loss = held_out_loss(problem) if trial.method == "alone" else None
     problem.model.train()
     if trial.method == "alone":
-        _train_alone(job, problem)
+        _train_alone(job, problem, job.batch_size)
         return Result(held_out_loss(problem), job.steps, 1.0, initial_loss)
+    if trial.method == "half":
+        _train_alone(job, problem, job.batch_size // 2)
+        return Result(held_out_loss(problem), job.steps, 0.5)
     sessions = _train_together(job, problem, trial)
     rows = max(session.tokens for session in sessions) / (job.steps * job.batch_size)
     return Result(held_out_loss(problem), max(session.local_steps for session in sessions), round(rows, 3))
@@ -103,11 +107,11 @@ def train_step(problem: Problem, optimizer: torch.optim.Optimizer, rows: list[in
     return loss.item()
 
 
-def _train_alone(job: TrainingJob, problem: Problem) -> None:
+def _train_alone(job: TrainingJob, problem: Problem, rows_per_step: int) -> None:
     optimizer = optimizer_for(job, problem.model)
     batches = BatchSampler(RandomSampler(problem.train[0]), job.batch_size, drop_last=False)
     for step, rows in enumerate(rows for _ in range(job.epochs) for rows in batches):
-        train_step(problem, optimizer, rows, job.rate(step / job.steps))
+        train_step(problem, optimizer, rows[:rows_per_step], job.rate(step / job.steps))
 
 
 def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> list[Session]:
@@ -179,20 +183,21 @@ def table(results: Iterable[tuple[Trial, Result]]) -> str:
 
 
 def improvement_table(results: Mapping[Trial, Result]) -> str:
-    """Return a Markdown table of how far the defaults lower the loss, as a share of how far the script does alone."""
+    """Return a Markdown table of how far each method lowers the loss, as a share of how far the script does alone."""
     runs: defaultdict[tuple[str, int], list[tuple[float, ...]]] = defaultdict(list)
     for trial, result in results.items():
         alone = results.get(trial._replace(method="alone", learners=1))
-        if trial.method == "default" and alone is not None and alone.initial_loss and result.rows:
+        if trial.method in ("default", "half") and alone is not None and alone.initial_loss and result.rows:
             runs[trial.job, trial.learners].append((alone.initial_loss, alone.loss, result.loss, result.rows))
     lines = [
-        "| Job | Learners | Seeds | Before | Alone | Shared | Improvement | Rows of the busiest |",
+        "| Job | Learners | Seeds | Before | Alone | Final | Improvement | Rows of the busiest |",
         "|---|---|---|---|---|---|---|---|",
     ]
     for (job, learners), seeds in sorted(runs.items()):
-        before, lone, shared, rows = map(fmean, zip(*seeds, strict=True))
-        losses = f"{before:.3f} | {lone:.3f} | {shared:.3f} | {(before - shared) / (before - lone):.1%}"
-        lines.append(f"| {job} | {learners} | {len(seeds)} | {losses} | {rows:.0%} |")
+        before, lone, final, rows = map(fmean, zip(*seeds, strict=True))
+        losses = f"{before:.3f} | {lone:.3f} | {final:.3f} | {(before - final) / (before - lone):.1%}"
+        label = "control" if learners == 1 else learners
+        lines.append(f"| {job} | {label} | {len(seeds)} | {losses} | {rows:.0%} |")
     return "\n".join(lines)
 
 

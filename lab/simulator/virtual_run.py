@@ -247,7 +247,7 @@ def counting_run(
 
     `fragments` is P; 0 takes it from the settings.
     """
-    P = fragments or settings.fragments or settings.default_fragments
+    P = fragments or settings.fragments or settings.default_fragments(parameters)
     layout = Layout(tuple(TensorSpec(name=f"{p}", shape=(ALIGN,), dtype="float32", merge="mean") for p in range(P)))
     plan, length = balanced_plan(layout, P), ALIGN * max(1, parameters // P // ALIGN)
     vectors = [torch.zeros(ALIGN, dtype=torch.float32, device="cpu") for _ in range(P)]

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 
 from ...common.config import (
     ADAPTIVE,
-    MAX_FRAGMENTS,
     USUAL_SYNC_EVERY,
     LearnerConfig,
     RunSettings,
@@ -179,8 +178,8 @@ class _Setup:
     """The payload sizes and machine speeds of a planned run, from which it computes suitable sync intervals."""
 
     def __init__(self, request: PlanRequest, parameters: int, tensors: int, *, is_lora: bool) -> None:
-        self.tensors = tensors
         self.settings = RunSettings.of(vars(request))
+        self.fragments = self.settings.default_fragments(parameters, tensors)
         self.learners = [_Learner.of(request, number, each) for number, each in enumerate(request.all_machines(), 1)]
         self.step_seconds = weighted_quantile(((m.step_seconds, 1 / m.step_seconds) for m in self.learners), 0.5)
         """Duration of a global step: the median of the learners' step times, weighted by their speeds."""
@@ -196,7 +195,7 @@ class _Setup:
         self.merging_steps = self.merge_seconds / self.step_seconds
         # The plan also reports the adaptive choice for a run with a fixed H.
         self.adaptive = self.settings if self.settings.adapts else replace(self.settings, sync_every=ADAPTIVE)
-        self._adaptive_fragments = min(self.adaptive.default_fragments, tensors)
+        self._adaptive_fragments = self.adaptive.default_fragments(parameters, tensors)
 
     def adaptive_choice(self) -> Choice:
         """Return the sync interval that the syncer would choose for the described machines, with its reason."""
@@ -242,7 +241,7 @@ class _Prediction:
     def __init__(self, setup: _Setup, H: int) -> None:
         self._setup = setup
         self.H = H
-        self.P = min(setup.settings.default_fragments, setup.tensors, MAX_FRAGMENTS)
+        self.P = setup.fragments
         self.needed_up = setup.delta_bytes / (H * setup.step_seconds)
         self.needed_down = setup.update_bytes / (H * setup.step_seconds)
         self._costs = {m: setup.cost_of(m, self.P) for m in setup.learners if m.down > self.needed_down}

@@ -298,7 +298,7 @@ class Checkpoints:
                 f"version 0 in {self.storage} is damaged ({error}); restore it from a copy, or {LOST_STORAGE_ADVICE}"
             ) from error
         static = tensors["static"].numpy().tobytes() if "static" in tensors else b""
-        plan = plan_for(layout, settings)
+        plan = plan_for(layout, settings, stored_fragments=state["P"])
         if (run, plan_digest) != (settings.run, plan.digest):
             raise SettingError(
                 f"{self.storage} holds run {run!r} with {state['P']} fragments, but the settings say run "

@@ -5,7 +5,8 @@
 
 Prints one JSON line per method. The time runs from the moment at which all processes have loaded their data until all
 of them hold the final model, so it includes joining. Each process has one thread, and DDP keeps the script's rate and
-its batch per rank.
+its batch per rank. `unconnected` is a control for the time: two trainers take half of the steps each, and exchange
+nothing.
 
 With --mbit, the second process gets its own network namespace. Its IP packets pass through this script, which delays
 them, so both methods run over real TCP on the same link. This needs Linux and `ip`.
@@ -39,6 +40,8 @@ from torch.utils.data import BatchSampler, DistributedSampler, TensorDataset
 CLONE_NEWNET, TUNSETIFF, IFF_TUN_NO_PI = 0x40000000, 0x400454CA, 0x1001
 MTU = 9000
 """Jumbo frames keep the forwarding from taking much CPU time."""
+EXIT_SECONDS = 60
+SUMMARY_FIELDS = ("sync_every", "merges", "merge_seconds_mean", "useful_share")
 
 
 def open_link(rank: int, peer: Connection, given: argparse.Namespace) -> None:
@@ -114,6 +117,8 @@ def machine(  # noqa: PLR0917
         torch.distributed.init_process_group("gloo", f"file://{given.store}", rank=rank, world_size=2)
         model = DistributedDataParallel(problem.model, broadcast_buffers=False)
         steps = train_in_lockstep(job, problem._replace(model=model), rank, 2)
+    elif method == "unconnected":
+        steps = train_in_lockstep(job, problem, rank, 2)
     else:
         steps = train_in_lockstep(job, problem, 0, 1)
     barrier.wait()
@@ -121,25 +126,35 @@ def machine(  # noqa: PLR0917
 
 
 def measure(method: str, given: argparse.Namespace) -> dict[str, float]:
-    count, context, port = 1 if method == "alone" else 2, multiprocessing.get_context("spawn"), 0
+    count = 1 if method == "alone" else 2
+    context = multiprocessing.get_context("spawn")
+    port = 0
     with Processes() as hub, context.Manager() as manager, ProcessPoolExecutor(count, context) as pool:
         given.store = hub.folder / "store"
         if method == "decoupled":
             _, port = hub.start_broker("broker", *["--host", "0.0.0.0", "--insecure"] * bool(given.mbit))  # noqa: S104
             options = f"--broker tcp://127.0.0.1:{port} --own-model --learners 2 --compensation {given.compensation}"
+            options += f" --fragments {given.fragments}"
             hub.start_diloco("syncer", "syncer", *options.split(), "--dir", hub.folder / "run")
-        ends, barrier = context.Pipe(), manager.Barrier(count)
+        ends = context.Pipe()
+        barrier = manager.Barrier(count)
         futures = [pool.submit(machine, method, rank, port, ends[rank], barrier, given) for rank in range(count)]
-        return max((future.result() for future in futures), key=lambda result: result["steps"])
+        row = max((future.result() for future in futures), key=lambda result: result["steps"])
+        if method == "decoupled":
+            hub.stop("syncer", EXIT_SECONDS)
+            summary = json.loads((hub.folder / "run" / "summary.json").read_text("utf-8"))
+            row |= {"fragments": given.fragments} | {name: summary[name] for name in SUMMARY_FIELDS}
+        return row
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("methods", nargs="+", choices=("alone", "decoupled", "ddp"))
+    parser.add_argument("methods", nargs="+", choices=("alone", "unconnected", "decoupled", "ddp"))
     parser.add_argument("--job", choices=JOBS, default="gpt")
     parser.add_argument("--data", type=Path, help="text for the GPT jobs")
     parser.add_argument("--seed", type=int, default=2)
     parser.add_argument("--compensation", default="auto")
+    parser.add_argument("--fragments", type=int, default=0, help="0 = the run's default")
     parser.add_argument("--mbit", type=float, default=0, help="rate of each direction of the link; 0 = loopback")
     parser.add_argument("--rtt-ms", type=float, default=0)
     given = parser.parse_args()
@@ -147,7 +162,8 @@ def main() -> None:
         parser.error("run this script under `unshare -rn`: it adds an interface, and starts a broker without keys")
     ip("link set lo up")
     for method in given.methods:
-        print(json.dumps({"method": method, "mbit": given.mbit, "rtt_ms": given.rtt_ms} | measure(method, given)))
+        setup = {"job": given.job, "method": method, "seed": given.seed, "mbit": given.mbit, "rtt_ms": given.rtt_ms}
+        print(json.dumps(setup | measure(method, given)), flush=True)
 
 
 if __name__ == "__main__":

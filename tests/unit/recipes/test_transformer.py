@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from decoupled_diloco.common.config import TaskSettings
+from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan, default_fragments
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.recipes.task import EVALUATED_TOKENS, WARM_UP_STEPS, schedule
@@ -49,14 +49,15 @@ def test_the_first_guess_is_uniform() -> None:
     assert TextTask(SMALL).loss(model, (tokens, tokens)).item() == pytest.approx(5.545177, abs=1e-5)
 
 
-def test_the_default_model_has_about_a_million_parameters_in_24_fragments_of_like_size() -> None:
+def test_the_default_model_has_about_a_million_parameters_in_fragments_of_like_size() -> None:
     task = TaskSettings()
     layout = layout_of(Transformer(task, seed=0))
     assert 0.7e6 < layout.parameters < 1.3e6
     assert layout.static_bytes == 0
-    assert default_fragments(layout, 24) == 24
-    plan = balanced_plan(layout, 24)
-    assert max(f.parameters for f in plan.fragments) < 2 * plan.parameters / 24
+    assert default_fragments(layout, RunSettings()) == 4
+    for fragments in (4, 24):
+        plan = balanced_plan(layout, fragments)
+        assert max(f.parameters for f in plan.fragments) < 2 * plan.parameters / fragments
 
 
 def test_the_embeddings_are_merged_by_the_mean_and_all_else_by_direction() -> None:
