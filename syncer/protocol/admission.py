@@ -46,12 +46,9 @@ def _layout_in(payload: bytes) -> Layout:
     return unpack_layout(payload)
 
 
-def plan_for(layout: Layout, settings: RunSettings, *, stored_fragments: int = 0) -> Plan:
-    """Assign the model's tensors to fragments. Raises SettingError if these settings make that impossible.
-
-    For a resumed run, `stored_fragments` replaces the default number.
-    """
-    fragments = settings.fragments or stored_fragments or default_fragments(layout, settings)
+def plan_for(layout: Layout, settings: RunSettings) -> Plan:
+    """Assign the model's tensors to fragments. Raises SettingError if these settings make that impossible."""
+    fragments = settings.fragments or default_fragments(layout, settings)
     if layout.averaged:
         fragments = max(fragments, 2)  # even with --fragments 1, averaged buffers need a fragment of their own
     return balanced_plan(layout, fragments)

@@ -30,6 +30,7 @@ from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed, Settin
 from ...common.log import get_logger
 from ...common.run.evaluation import Evaluation
 from ...common.run.folder import CHECKPOINT, MANIFEST, TENSORS, VERSION_ZERO
+from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Layout, Provenance
 from ..model.global_model import GlobalModel, Snapshot
 from ..protocol.admission import plan_for
@@ -298,7 +299,9 @@ class Checkpoints:
                 f"version 0 in {self.storage} is damaged ({error}); restore it from a copy, or {LOST_STORAGE_ADVICE}"
             ) from error
         static = tensors["static"].numpy().tobytes() if "static" in tensors else b""
-        plan = plan_for(layout, settings, stored_fragments=state["P"])
+        # A run keeps its fragments, unless --fragments or a fixed --sync-every asks for a number.
+        keeps_fragments = settings.adapts and not settings.fragments
+        plan = balanced_plan(layout, state["P"]) if keeps_fragments else plan_for(layout, settings)
         if (run, plan_digest) != (settings.run, plan.digest):
             raise SettingError(
                 f"{self.storage} holds run {run!r} with {state['P']} fragments, but the settings say run "

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import Any
 
 import pytest
 import torch
+from decoupled_diloco.common.config import SHORTEST, RunSettings, preset
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.flat_vectors import rows_of, views
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan, cut_plan, whole_tensor_plan
 from decoupled_diloco.common.tensors.fragments import ALIGN, Layout, Plan, TensorSpec
+from decoupled_diloco.syncer.protocol.admission import plan_for
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples
@@ -111,3 +114,28 @@ def test_the_rules_do_not_change_since_runs_and_other_processes_depend_on_them()
 def test_there_are_at_most_as_many_fragments_as_tensors(fragments: int) -> None:
     with pytest.raises(SettingError, match="set --fragments between 1 and 7"):
         balanced_plan(UNEVEN_LAYOUT, fragments)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "tensors", "settings", "fragments"),
+    [
+        (2_000, 100, {}, 4),
+        (2_000, 2, {}, 2),
+        (1_999_000, 100, {}, 9),
+        (4_800_000, 100, {}, 24),
+        (7 * 10**9, 100, {}, 24),
+        (2_000, 100, {"sync_every": SHORTEST}, 4),
+        (7 * 10**9, 100, {"sync_every": SHORTEST}, 12),
+        (2_000, 100, {"overlap": 8}, 9),
+        (2_000, 100, {"fragments": 20}, 20),
+        (2_000, 100, {"sync_every": 30}, 30),
+        (2_000, 100, preset("paper", 2), 24),
+        (2_000, 100, preset("streaming", 2), 24),
+        (2_000, 100, preset("diloco", 2), 1),
+    ],
+)
+def test_the_number_of_fragments_follows_the_model_size_unless_a_setting_decides(
+    parameters: int, tensors: int, settings: dict[str, Any], fragments: int
+) -> None:
+    specs = (TensorSpec(name=f"{i}", shape=(parameters // tensors,), dtype="float32") for i in range(tensors))
+    assert len(plan_for(Layout(tuple(specs)), RunSettings(**settings)).fragments) == fragments

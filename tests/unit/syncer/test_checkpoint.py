@@ -14,8 +14,10 @@ from typing import Any
 import pytest
 import torch
 from child import output_of
+from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import DilocoError, SettingError, Superseded
 from decoupled_diloco.syncer.model.global_model import GlobalModel, Snapshot
+from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.storage.atomic_folder import FORMAT
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from states import LAYOUT, PLAN, STATIC, advance, fresh, leader, reader, root, seeded, settings, vectors
@@ -138,6 +140,13 @@ def test_without_a_checkpoint_the_run_continues_from_version_zero(checkpoints: C
     assert restored is not None
     assert restored.bookkeeping is None
     assert restored.state.model_hash() == fresh().model_hash()
+
+
+def test_a_resumed_run_keeps_its_fragments_whatever_the_default_is(checkpoints: Checkpoints) -> None:
+    defaults = RunSettings(run="tiny")
+    restored = checkpoints.restore(defaults)
+    assert restored is not None
+    assert (restored.state.plan.P, plan_for(LAYOUT, defaults).P) == (3, 4)
 
 
 @pytest.mark.parametrize(
