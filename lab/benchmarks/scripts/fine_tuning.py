@@ -1,7 +1,8 @@
 """Run the README's `trl sft` command alone and with two learners, and measure its time, memory and final model.
 
-    python lab/benchmarks/scripts/fine_tuning.py --unrelated shakespeare.txt --seed 1 untrained alone decoupled
+    python lab/benchmarks/scripts/fine_tuning.py --unrelated shakespeare.txt --seed 1 untrained alone decoupled halves
 
+`halves` runs two controls, which are not timed: a lone trainer on each half of the rows, and the mean of their weights.
 Each training process has one thread. Results are appended to OUT/fine-tuning.jsonl, and all rows of that file are
 plotted in OUT/fine-tuning.png. This needs Linux, the `huggingface` extra and trl.
 """
@@ -15,6 +16,7 @@ import re
 import subprocess
 import sys
 import time
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -22,12 +24,15 @@ from typing import Any
 
 import psutil
 import torch
+import yaml
 from diloco_lab.benchmarks.peak_usage import proc_bytes
 from diloco_lab.experiments.plots import COLORS, save
 from matplotlib.figure import Figure
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "docstrings"
+RECIPE = EXAMPLE / "sft.yaml"
+ONE_THREAD = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LAUNCHERS = {"alone": [], "decoupled": ["diloco", "up", "--learners", "2", "--"]}
 UNRELATED_SEQUENCES, UNRELATED_LENGTH = 16, 128
@@ -48,10 +53,14 @@ def peak_memory(command: subprocess.Popen[str]) -> dict[str, float]:
     return peaks
 
 
+def recipe_command(seed: int) -> list[str]:
+    return ["trl", "sft", "--config", str(RECIPE), "--seed", str(seed)]
+
+
 def train(method: str, seed: int, folder: Path) -> dict[str, Any]:
     """Run the command in `folder`. The curve has the first learner's evaluations, as (seconds, loss)."""
-    arguments = [*LAUNCHERS[method], "trl", "sft", "--config", str(EXAMPLE / "sft.yaml"), "--seed", str(seed)]
-    env = os.environ | {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+    arguments = [*LAUNCHERS[method], *recipe_command(seed)]
+    env = os.environ | ONE_THREAD | {"PYTHONUNBUFFERED": "1"}
     start, curve = time.monotonic(), []
     with (
         subprocess.Popen(arguments, cwd=folder, env=env, text=True, stdout=subprocess.PIPE) as command,
@@ -69,6 +78,29 @@ def train(method: str, seed: int, folder: Path) -> dict[str, Any]:
         summary = json.loads(file.read_text("utf-8"))
         row |= {name: summary[name] for name in SUMMARY_FIELDS}
     return row
+
+
+def train_halves(seed: int, folder: Path) -> dict[str, Path]:
+    """Do each learner's work without a run, and average the two models. Return the folders of all three, by name.
+
+    Each trainer keeps the recipe's steps, with half of its rows and half of its gradient accumulation.
+    """
+    rows = (folder / "docstrings-data" / "train.jsonl").read_text("utf-8").splitlines(keepends=True)
+    accumulation = yaml.safe_load(RECIPE.read_text("utf-8"))["gradient_accumulation_steps"] // 2
+    saved = {}
+    for half, name in enumerate(("half-1", "half-2")):
+        data = folder / f"{name}-data"
+        data.mkdir()
+        (data / "train.jsonl").write_text("".join(rows[half::2]), "utf-8")
+        options = f"--dataset-name {data.name} --output-dir {name} --gradient-accumulation-steps {accumulation}"
+        arguments = [*recipe_command(seed), *options.split(), "--eval-strategy", "no"]
+        subprocess.run(arguments, cwd=folder, env=os.environ | ONE_THREAD, check=True)
+        saved[name] = folder / name
+    first, second = (AutoModelForCausalLM.from_pretrained(each, dtype=torch.float32) for each in saved.values())
+    for own, other in zip(first.parameters(), second.parameters(), strict=True):
+        own.data.lerp_(other.data, 0.5)
+    first.save_pretrained(folder / "averaged")
+    return saved | {"averaged": folder / "averaged"}
 
 
 @torch.no_grad()
@@ -104,7 +136,7 @@ def plot(rows: list[dict[str, Any]], path: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("methods", nargs="+", choices=("untrained", *LAUNCHERS))
+    parser.add_argument("methods", nargs="+", choices=("untrained", *LAUNCHERS, "halves"))
     parser.add_argument("--unrelated", type=Path, required=True, help="a text file, to measure forgetting")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--out", type=Path, default=Path("results"), help="(default %(default)s)")
@@ -120,14 +152,20 @@ def main() -> None:
         folder = given.out / f"{method}-{given.seed}-{time.strftime('%Y%m%d-%H%M%S')}"
         folder.mkdir(parents=True)
         subprocess.run([sys.executable, EXAMPLE / "prepare.py"], cwd=folder, check=True)
-        row = {"method": method}
+        details: dict[str, Any] = {} if method == "untrained" else {"seed": given.seed}
+        models: Mapping[str, Path | str]
         if method in LAUNCHERS:
-            row |= {"seed": given.seed, **train(method, given.seed, folder)}
-        weights = folder / "docstrings-model" if method in LAUNCHERS else MODEL
-        row |= evaluate(weights, folder / "docstrings-data" / "test.jsonl", unrelated)
-        print(json.dumps(row))
-        with results.open("a", encoding="utf-8") as file:
-            print(json.dumps(row), file=file)
+            details |= train(method, given.seed, folder)
+            models = {method: folder / "docstrings-model"}
+        elif method == "halves":
+            models = train_halves(given.seed, folder)
+        else:
+            models = {method: MODEL}
+        for name, weights in models.items():
+            row = {"method": name} | details | evaluate(weights, folder / "docstrings-data" / "test.jsonl", unrelated)
+            print(json.dumps(row))
+            with results.open("a", encoding="utf-8") as file:
+                print(json.dumps(row), file=file)
     plot([*map(json.loads, results.read_text("utf-8").splitlines())], results.with_suffix(".png"))
 
 

@@ -47,6 +47,18 @@ def test_a_divided_batch_keeps_the_steps_and_the_loss_of_one_machine() -> None:
     assert (shared.loss, shared.steps, shared.rows) == pytest.approx((alone.loss, 60, 0.5), rel=0.05)
 
 
+def test_the_half_control_keeps_the_steps_and_trains_on_half_of_the_rows() -> None:
+    batches: list[int] = []
+
+    def watched(rows: int, text: Path | None) -> Problem:
+        problem = separable(rows, text)
+        problem.model.register_forward_hook(lambda model, _, out: batches.append(len(out)) if model.training else None)
+        return problem
+
+    train(TrainingJob(watched, steps=60, batch_size=32, lr=1e-2), Trial("", "half", 1, 1))
+    assert batches == [16] * 60
+
+
 @pytest.mark.parametrize("name", ["short-jobs", "without-accumulation", "without-floor"])
 def test_the_results_page_has_the_table_of_the_short_jobs(name: str) -> None:
     page = (DOCS / "method" / "results.md").read_text("utf-8")
