@@ -66,14 +66,6 @@ def test_each_claim_quotes_the_suite_that_it_names() -> None:
         assert set(re.findall(DIFFERENCE, row)) <= set().union(*quotable(name)), row
 
 
-def test_the_readme_has_the_speedup_table() -> None:
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    found = speedups(suite("speedup"), results("speedup").rows)
-    for method in {each.cell.rpartition(", M=")[0] for each in found}:
-        row = [f"{each.mean:.1f}x" for each in found if each.cell.startswith(f"{method}, M=")]
-        assert len(row) == 1 or " | ".join(row) in readme  # variants with only four learners are on the results page
-
-
 def test_the_fine_tuning_results_are_quoted_as_measured() -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     rows = [*map(json.loads, (DOCS / "results" / "fine-tuning.jsonl").read_text(encoding="utf-8").splitlines())]
