@@ -16,13 +16,16 @@ RESOLUTION ?= highest
 UPGRADE ?= --upgrade
 # Tests spend much of their time waiting, so use three workers even on two cores: one file each, slowest first.
 SHARED := -n 3 --dist loadfile --no-loadscope-reorder
+# These need about as much CPU time as the rest of `make test`, so they have their own target.
+SIMULATIONS := tests/unit/simulator tests/lab
+WITHOUT_SIMULATIONS := $(addprefix --ignore=,$(SIMULATIONS))
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow test-slow-part check setup test-storage test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes clean
+.PHONY: help run test test-fast test-simulations test-slow test-slow-part check setup test-storage test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes clean
 
 help:            ## list the common targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "%-12s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "%-17s %s\n", $$1, $$2}'
 	@echo; echo 'CONTRIBUTING.md lists the other test suites.'
 
 setup: $(DONE)   ## create .venv and install the package and the lab; reinstalls only when dependencies change
@@ -37,10 +40,13 @@ run: setup       ## train a small language model with 2 learners on this machine
 	$(BIN)/diloco up
 
 test: setup      ## run the unit and wire tests, and a few end-to-end runs
-	$(BIN)/pytest $(SHARED)
+	$(BIN)/pytest $(SHARED) $(WITHOUT_SIMULATIONS)
 
 test-fast: setup ## run only the unit and wire tests
-	$(BIN)/pytest $(SHARED) tests/unit tests/wire
+	$(BIN)/pytest $(SHARED) $(WITHOUT_SIMULATIONS) tests/unit tests/wire
+
+test-simulations: setup ## test whole runs in virtual time, and the lab
+	$(BIN)/pytest $(SHARED) $(SIMULATIONS)
 
 test-slow: setup ## run the remaining long tests: faults, insiders, meshes, commands and simulations
 	$(BIN)/pytest $(SHARED) -m 'slow and not tools'

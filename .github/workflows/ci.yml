@@ -21,7 +21,7 @@ jobs:
       fail-fast: false
       matrix:
         # The targets of .ci/run, and longer ones.
-        target: [check, docs, test, test-slow, test-fuzz, test-network, test-tools, test-storage, test-helm, test-alerts, test-browser, test-wheel, test-compose, test-extras, test-gpu-smoke]
+        target: [check, docs, test, test-simulations, test-slow, test-fuzz, test-network, test-tools, test-storage, test-helm, test-alerts, test-browser, test-wheel, test-compose, test-extras, test-gpu-smoke]
     env:
       # The default build of PyTorch includes several GB of CUDA libraries.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
