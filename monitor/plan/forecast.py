@@ -26,6 +26,7 @@ from ...common.net.capacity import (
     sync_every_for_uplink,
 )
 from ...common.numerics import weighted_quantile
+from ...common.printable import first_names
 from ...common.tensors.codec import CODECS
 from ...common.tensors.fragments import ALIGN
 from ...common.units import bit_rate, rounded_time
@@ -228,6 +229,19 @@ class _Setup:
         P = self._adaptive_fragments
         return math.ceil(max(self.receiving_steps, syncer_steps(P, self.merge_seconds / P, 0, self.step_seconds)))
 
+    def slower_than_syncer(self) -> list[_Learner]:
+        """Return the learners whose links need a longer interval than the syncer does."""
+        enough = self.sync_every_for_syncer()
+        return [m for m in self.learners if self.cost_of(m, self.fragments).min_sync_every > enough]
+
+    def has_few_cycles(self, H: int) -> bool:
+        return len(self.learners) > 1 and self.settings.steps < MIN_CYCLES * H
+
+    def options_for(self, H: int) -> str:
+        """Return the options that set the interval H, and that lengthen the run if it would be too short for H."""
+        is_too_short = self.has_few_cycles(H) or self.settings.steps < H
+        return f"--sync-every {H} with --steps {MIN_CYCLES * H} or more" if is_too_short else f"--sync-every {H}"
+
     def remedy_for_syncer(self) -> str:
         """Return what would let the syncer sustain a shorter interval."""
         is_merge_limited = self.sync_every_for_syncer() > math.ceil(self.receiving_steps)
@@ -338,14 +352,23 @@ class _Prediction:
     def problems(self) -> Iterator[str]:
         setup = self._setup
         H = self.H
-        if len(setup.learners) > 1 and setup.settings.steps < MIN_CYCLES * H:
+        others = list(self._problems_of_capacity())
+        if setup.has_few_cycles(H):
+            # Those problems mention the option only to ask for a longer interval.
+            may_lower = not any("--sync-every" in problem for problem in others)
+            alternative = self._how_to_merge_more_often(may_lower=may_lower)
             yield (
                 f"--steps {setup.settings.steps} allows fewer than {MIN_CYCLES} cycles at --sync-every {H}, "
-                f"so the machines rarely share their progress; plan a longer run{self._how_to_merge_more_often()}"
+                f"so the machines rarely share their progress; plan a longer run{alternative}"
             )
+        yield from others
+
+    def _problems_of_capacity(self) -> Iterator[str]:
+        setup = self._setup
+        H = self.H
         if setup.receiving_steps > H:
-            enough = setup.sync_every_for_syncer()
-            yield f"the syncer cannot receive deltas this fast, so expect a longer run; use --sync-every {enough}"
+            options = setup.options_for(setup.sync_every_for_syncer())
+            yield f"the syncer cannot receive deltas this fast, so expect a longer run; use {options}"
         elif problem := self._problem_of_merges():
             yield problem
         if self._slowdown > NOTABLE_SLOWDOWN:
@@ -361,10 +384,10 @@ class _Prediction:
             if problem := self._problem_of(learner):
                 yield f"{learner.name} {problem}"
 
-    def _how_to_merge_more_often(self) -> str:
+    def _how_to_merge_more_often(self, *, may_lower: bool) -> str:
         """Return a clause that names the remedy for whatever limits H, or "" if H is as short as it gets."""
         setup = self._setup
-        if setup.adaptive_choice().sync_every < self.H:
+        if may_lower and setup.adaptive_choice().sync_every < self.H:
             return ", or lower --sync-every"
         is_shortest = setup.adaptive.min_sync_every >= self.H
         return "" if is_shortest else self._how_to_sustain(self.H - 1)
@@ -372,7 +395,8 @@ class _Prediction:
     def _how_to_sustain(self, H: int) -> str:
         """Return a clause that names the remedy if the syncer or a link cannot sustain the interval H, or else ""."""
         setup = self._setup
-        if setup.sync_every_for_syncer() > H:
+        are_all_links_slower = setup.slower_than_syncer() == setup.learners
+        if setup.sync_every_for_syncer() > H and not are_all_links_slower:
             return f", or {setup.remedy_for_syncer()}"
         limited = [m for m in setup.learners if math.isfinite(min(m.up, m.down)) or m.rtt_seconds > NEAR_RTT_MS / 1000]
         return ", or use faster links" if any(setup.sync_every_for(m) > H for m in limited) else ""
@@ -381,15 +405,23 @@ class _Prediction:
         setup = self._setup
         enough = self._setup.sync_every_for_syncer()
         raises_interval = setup.settings.adapts and USUAL_SYNC_EVERY < self.H <= enough
-        is_overloaded = not setup.settings.adapts and enough > self.H
+        # The syncer keeps an interval that is slightly too short for its headroom, so a user may choose that one too.
+        is_overloaded = min(enough, setup.adaptive_choice().sync_every) > self.H
         if not (raises_interval or is_overloaded):
             return ""
         remedy = setup.remedy_for_syncer()
-        return f"the syncer is the bottleneck, and needs --sync-every {enough}; to merge more often, {remedy}"
+        options = setup.options_for(enough)
+        if slower := setup.slower_than_syncer():
+            names = first_names([learner.name for learner in slower])
+            return (
+                f"the syncer needs {options}, and the link of {names} an even longer interval; to merge more often, "
+                f"{remedy} and faster links"
+            )
+        return f"the syncer is the bottleneck, and needs {options}; to merge more often, {remedy}"
 
     def _problem_of(self, learner: _Learner) -> str:
         enough = self._setup.sync_every_for(learner)
-        remedy = f"use a faster link, or {f'--sync-every {enough}' if enough > self.H else 'plan a longer run'}"
+        remedy = f"use a faster link, or {self._setup.options_for(enough) if enough > self.H else 'plan a longer run'}"
         if learner not in self._costs:
             rates = f"{bit_rate(mbit(learner.down))}, but the run's updates need {bit_rate(mbit(self.needed_down))}"
             return f"cannot join: its downlink delivers {rates}; {remedy}"
@@ -412,7 +444,7 @@ class _Prediction:
         if slowdown > 1 and step_needs_more_than_link:
             return f"each of its steps takes {slowdown:.1f} global steps; reduce its batch size"
         if enough > self.H:
-            return f"its link needs --sync-every {enough}"
+            return f"its link needs {self._setup.options_for(enough)}"
         upload_seconds = self._setup.delta_bytes / learner.up
         if math.isfinite(learner.life_seconds) and upload_seconds > LearnerConfig.notice_seconds:
             return f"its upload after a preemption takes {upload_seconds:,.0f} s; raise --notice-seconds"

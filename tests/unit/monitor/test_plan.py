@@ -5,6 +5,9 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from contextlib import suppress
+from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from textwrap import indent
 from typing import Any
@@ -134,6 +137,52 @@ def test_the_advice_for_a_slow_run_names_the_tighter_limit(up_mbit: int, remedy:
     plan = forecast(PlanRequest(step_seconds=2.0, sync_every=24, hub_cores=1, machines=machines), 7 * 10**9)
     (problem,) = (each for each in plan.problems if each.startswith("rounds wait"))
     assert problem.endswith(remedy)
+
+
+Plans = list[tuple[PlanRequest, Forecast]]
+
+
+@pytest.fixture(scope="module")
+def plans() -> Plans:
+    """Short and long runs, which are limited by the syncer, by some links, by all links or by nothing."""
+    machines = ("", "3:up_mbit=2", "2:down_mbit=9", "1:up_mbit=20 2:up_mbit=20", "2:rtt_ms=900", "2:slowdown=8")
+    grid = product((1e6, 1e7, 1e8, 3.6e8, 1e9), (60, 200, 10_000), (RunSettings.sync_every, 6, 24, 50), machines)
+    found = []
+    for params, steps, H, described in grid:
+        request = PlanRequest(params=params, step_seconds=0.2, steps=steps, sync_every=H, machines=described)
+        with suppress(SettingError):
+            found.append((request, forecast(request, int(params))))
+    assert len(found) > 200
+    return found
+
+
+def test_no_plan_asks_for_both_a_shorter_and_a_longer_interval(plans: Plans) -> None:
+    for _, plan in plans:
+        advice = " ".join(plan.problems)
+        if "lower --sync-every" in advice:
+            assert not re.search("(raise|needs|use|or) --sync-every", advice)
+
+
+def test_an_advised_interval_leaves_enough_cycles(plans: Plans) -> None:
+    pattern = r"(?:needs|use|or) --sync-every (\d+)(?: with --steps (\d+))?"
+    for request, plan in plans:
+        for H, steps in re.findall(pattern, " ".join(plan.problems)):
+            followed = replace(request, sync_every=int(H), steps=int(steps or request.steps))
+            assert "cycles" not in " ".join(forecast(followed, plan.parameters).problems)
+
+
+def test_pinning_the_predicted_interval_adds_no_problem(plans: Plans) -> None:
+    for request, plan in plans:
+        if request.sync_every == RunSettings.sync_every:
+            pinned = forecast(replace(request, sync_every=plan.sync_every), plan.parameters)
+            assert len(pinned.problems) <= len(plan.problems), request
+
+
+@pytest.mark.parametrize("machines", ["2:up_mbit=50", "1:up_mbit=50 2:up_mbit=50"])
+def test_the_syncer_is_not_the_bottleneck_if_a_link_is_slower(machines: str) -> None:
+    plan = forecast(PlanRequest(step_seconds=2.0, sync_every=24, machines=machines), 7 * 10**9)
+    assert "bottleneck" not in " ".join(plan.problems)
+    assert_mentions(plan.problems[0], "syncer", "learner-2", "--hub-cores", "faster links")
 
 
 def test_a_run_that_is_too_short_for_the_syncer_is_refused_with_the_assumed_cores() -> None:
