@@ -117,10 +117,15 @@ class LiveLearner:
     def sync(self) -> None:
         """Call step() continuously, so that merges follow one another as fast as the pipeline allows."""
         with self.join() as session:
+
+            def keep_stepping(seconds: float) -> None:
+                """Every merge needs this learner, so a pause would stall those whose window is still open."""
+                self._step_with_pauses(session, SYNC_PAUSE_SECONDS, Window(seconds))
+
             link = next(thread for thread in threading.enumerate() if thread.name.startswith("diloco-link"))
             self.reporter.meet("joined")
             self._step_with_pauses(session, SYNC_PAUSE_SECONDS, Window(WARM_UP_SECONDS, session))
-            self.reporter.meet("warm")
+            self.reporter.meet("warm", keep_stepping)
             cpu, window = thread_cpu_seconds(link), Window(self.plan.seconds, session)
             inside = self._step_with_pauses(session, SYNC_PAUSE_SECONDS, window)
             self.reporter.report(
@@ -130,7 +135,7 @@ class LiveLearner:
                 link=thread_cpu_seconds(link) - cpu,
                 syncs=window.syncs(),
             )
-            self.reporter.meet("left")
+            self.reporter.meet("left", keep_stepping)
 
     def stall(self) -> None:
         """Train alone, then in the run, then alone again."""

@@ -14,6 +14,7 @@ from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.fragments import ALIGN
 
+from .link import Link
 from .processes import Processes
 from .result import Result
 from .settings import WIDTH, LiveBench
@@ -27,20 +28,26 @@ INT4_BYTES = CODECS["int4"].most_bytes(2 * ALIGN) / (2 * ALIGN)
 
 
 class LiveRun(Processes):
-    """A broker, a syncer and learners, inside a `with` block."""
+    """A broker, a syncer and learners, inside a `with` block. With a `link`, the last learner is at its far end."""
 
-    def __init__(self, plan: LiveBench, loop: Literal["sync", "stall", "run"]) -> None:
+    def __init__(self, plan: LiveBench, loop: Literal["sync", "stall", "run"], link: Link | None = None) -> None:
         super().__init__()
         self._plan, self._loop = plan, loop
+        self._link = link
         self.names = [f"learner-{i}" for i in range(plan.learners)]
 
     def start_all(self) -> None:
         plan = self._plan
-        self.broker, port = self.start_broker()
-        self._address = f"tcp://127.0.0.1:{port}"
+        host = self._link.near_host if self._link else "127.0.0.1"
+        options = ("--host", host, "--insecure") if self._link else ()
+        self.broker, port = self.start_broker("broker", *options)
+        self._address = f"tcp://{host}:{port}"
+        # A merge without the slowest learner is no synchronization, and would hide the cost of that learner's link.
+        quorum = plan.learners if self._loop == "sync" else 1
         overlap = min(2, max(1, plan.fragments - 1))
         self.syncer = self.start_diloco(
             "syncer",
+            *("--log-file", self.folder / "syncer.jsonl"),
             "syncer",
             *("--broker", self._address),
             "--own-model",
@@ -50,6 +57,7 @@ class LiveRun(Processes):
             *("--checkpoint-every", 0),
             *("--fragments", plan.fragments),
             *("--flatten-gain", plan.flatten_gain),
+            *("--quorum", quorum),
             *("--overlap", overlap),
             *("--sync-every", max(CYCLE_STEPS, plan.fragments)),
         )
@@ -58,26 +66,33 @@ class LiveRun(Processes):
 
     def start_learner(self, name: str, loop: str) -> None:
         options = json.dumps(asdict(self._plan))
-        self.start(
-            name, "diloco_lab.benchmarks.live_learner", os.getpid(), self.folder, name, self._address, loop, options
-        )
+        arguments = (os.getpid(), self.folder, name, self._address, loop, options)
+        prefix = self._link.far_prefix if self._link and name == self.names[-1] else ()
+        self.start(name, "diloco_lab.benchmarks.live_learner", *arguments, prefix=prefix)
+
+    def min_contributors(self) -> int:
+        """Return the fewest learners in any merge so far, according to the syncer's log."""
+        *lines, _unfinished = (self.folder / "syncer.jsonl").read_bytes().split(b"\n")
+        merges = [event for event in map(json.loads, lines) if event["event"] == "merged"]
+        return min((int(merge["contributors"]) for merge in merges), default=0)
 
     def stages(self, *stages: str) -> None:
         for stage in stages:
             self.meet(stage, self.names)
 
 
-def bench_sync(plan: LiveBench) -> Result:
+def bench_sync(plan: LiveBench, link: Link | None = None) -> Result:
     """Measure full synchronizations by learners that do not train. Raises DilocoError if a process exits early."""
     parameters = plan.million * WIDTH**2
     carried = INT4_BYTES * parameters * (3 * plan.learners + 1)  # each delta and each update to and from the broker
     floor = loopback_seconds(LOOPBACK_BYTES) * carried / LOOPBACK_BYTES
-    with LiveRun(plan, "sync") as run:
+    with LiveRun(plan, "sync", link) as run:
         run.start_all()
         run.stages("joined", "warm")
         before = cpu_seconds(run.syncer), cpu_seconds(run.broker), loopback_bytes()
         rows = run.gather("done", run.names)
         after = cpu_seconds(run.syncer), cpu_seconds(run.broker), loopback_bytes()
+        min_contributors = run.min_contributors()
     syncs, passed = fmean(row["syncs"] for row in rows), fmean(row["seconds"] for row in rows)
     _check_syncs(syncs, plan)
     syncer, broker, sent = (new - old for new, old in zip(after, before, strict=True))
@@ -94,6 +109,8 @@ def bench_sync(plan: LiveBench) -> Result:
         "fragments": plan.fragments,
         "flatten_gain": plan.flatten_gain,
         "seconds_per_sync": round(passed / syncs, 4),
+        "blocked_seconds": round(fmean(row["inside"] for row in rows) / syncs, 4),
+        "min_contributors": min_contributors,
         "floor_seconds": round(floor, 4),
         "ns_per_parameter": ns,
         "loopback_mb_per_sync": round(sent / syncs / 1e6, 1),

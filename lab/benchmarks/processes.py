@@ -53,9 +53,9 @@ class Processes:
         """Start `diloco ARGUMENTS`; returns its process id."""
         return self.start(name, "decoupled_diloco.cli", "--parent", os.getpid(), *arguments)
 
-    def start(self, name: str, module: str, *arguments: object) -> int:
-        """Run `python -m MODULE`; returns its process id."""
-        command = [*module_command(module), *map(str, arguments)]
+    def start(self, name: str, module: str, *arguments: object, prefix: Iterable[str] = ()) -> int:
+        """Run `PREFIX python -m MODULE`; returns its process id."""
+        command = [*prefix, *module_command(module), *map(str, arguments)]
         child = self._children.add(name, lambda: spawn(command, self.output(name), threads=1))
         return 0 if child.process is None else child.process.pid
 
@@ -112,8 +112,8 @@ class Reporter:
         """Report results for `stage`."""
         write_json(self._folder / f"{stage}-{self._name}", metrics)
 
-    def meet(self, stage: str) -> None:
-        """Report for `stage`, and wait until the benchmark releases all children."""
+    def meet(self, stage: str, wait: Callable[[float], object] = time.sleep) -> None:
+        """Report for `stage`, and call `wait(seconds)` until the benchmark releases all children."""
         self.report(stage)
         while not (self._folder / stage).exists():
-            time.sleep(POLL_SECONDS)
+            wait(POLL_SECONDS)

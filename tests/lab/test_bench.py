@@ -83,6 +83,7 @@ def test_sync() -> None:
     assert metrics["floor_seconds"] > 0
     assert set(metrics["ns_per_parameter"]) == {"syncer", "broker", "learner_network_thread", "session_step"}
     assert metrics["loopback_mb_per_sync"] > 0
+    assert metrics["min_contributors"] == 2
 
 
 @pytest.mark.bench

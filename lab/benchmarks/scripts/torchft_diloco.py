@@ -13,6 +13,7 @@ stall: seconds that 20 steps, with one synchronization, take longer than 20 step
 from __future__ import annotations
 
 import argparse
+import ctypes
 import json
 import logging
 import multiprocessing
@@ -22,6 +23,7 @@ import time
 from datetime import timedelta
 from multiprocessing.queues import Queue
 from multiprocessing.synchronize import Barrier
+from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
@@ -29,7 +31,21 @@ WIDTH, BATCH, CYCLE_STEPS = 1000, 64, 20
 PATIENCE_SECONDS = 300
 
 
+def take_place(link: dict[str, str] | None, *, is_far: bool) -> str:
+    """Put this process at its end of the link, and return its address. Only threads that start later follow it."""
+    if link is None:
+        return "127.0.0.1"
+    os.environ["GLOO_SOCKET_IFNAME"] = link["interface"]
+    if not is_far:
+        return link["near_host"]
+    with Path(link["far_namespace"]).open("rb") as namespace:
+        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):  # os.setns() needs Python 3.12
+            raise OSError(ctypes.get_errno(), "cannot enter the far network namespace")
+    return link["far_host"]
+
+
 def learner(rank: int, given: argparse.Namespace, lighthouse: str, barrier: Barrier, results: Queue[Any]) -> None:
+    host = take_place(given.link, is_far=rank == given.learners - 1)
     import torch  # noqa: PLC0415 in the child alone
     from torch import nn  # noqa: PLC0415
     from torchft import Manager, ProcessGroupGloo  # noqa: PLC0415
@@ -39,11 +55,11 @@ def learner(rank: int, given: argparse.Namespace, lighthouse: str, barrier: Barr
     torch.set_num_threads(1)
     torch.manual_seed(0)
     with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
+        free.bind((host, 0))
         port = free.getsockname()[1]
-    os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = "127.0.0.1", str(port)
+    os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = host, str(port)
     distributed: Any = torch.distributed
-    store = distributed.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+    store = distributed.TCPStore(host, port, is_master=True, wait_for_workers=False)
     fragments = 1 if given.loop == "sync" else given.fragments
     layers = [nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(given.million)]
     parts = [nn.Sequential(*layers[i::fragments]) for i in range(fragments)]
@@ -76,12 +92,12 @@ def learner(rank: int, given: argparse.Namespace, lighthouse: str, barrier: Barr
         load_state_dict=lambda state: model.load_state_dict(state["model"]),
         state_dict=lambda: {"model": model.state_dict()},
         replica_id=f"learner-{rank}",
-        store_addr="127.0.0.1",
+        store_addr=host,
         store_port=port,
         rank=0,
         world_size=1,
         lighthouse_addr=lighthouse,
-        hostname="127.0.0.1",
+        hostname=host,
         init_sync=False,
         timeout=patience,
         quorum_timeout=patience,
@@ -90,6 +106,8 @@ def learner(rank: int, given: argparse.Namespace, lighthouse: str, barrier: Barr
     steps = 2 if given.loop == "sync" else CYCLE_STEPS
     with DiLoCo(manager, parts, inner, outer, sync_every=steps, fragment_sync_delay=0 if fragments == 1 else 3):
         together = [cycle(steps) for _ in range(given.rounds + 1)][1:]  # the first one connects the learners
+    if manager.batches_committed() != (given.rounds + 1) * fragments * given.learners:
+        raise RuntimeError("a synchronization failed or left out a learner, so the times are invalid; try again")
     results.put((alone, together))
     barrier.wait(PATIENCE_SECONDS)
     manager.shutdown()
@@ -104,11 +122,13 @@ def main() -> None:
     parser.add_argument("--learners", type=int, default=2, help="(default %(default)s)")
     parser.add_argument("--fragments", type=int, default=5, help="for stall (default %(default)s)")
     parser.add_argument("--rounds", type=int, default=5, help="(default %(default)s)")
+    parser.add_argument("--link", type=json.loads, help="set by against_torchft.py, to replace loopback")
     given = parser.parse_args()
     from torchft.coordination import LighthouseServer  # noqa: PLC0415 after --help
 
-    lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=given.learners, join_timeout_ms=2000)
-    address = f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}"
+    host = take_place(given.link, is_far=False)
+    lighthouse = LighthouseServer(bind=f"{host}:0", min_replicas=given.learners, join_timeout_ms=2000)
+    address = f"http://{host}:{lighthouse.address().rpartition(':')[2]}"
     spawned = multiprocessing.get_context("spawn")
     barrier, results = spawned.Barrier(given.learners), spawned.Queue()
     learners = [
