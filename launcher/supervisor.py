@@ -24,6 +24,7 @@ from .child_processes import Child, ChildProcesses, Tail, last_line
 from .embedded_redis import EmbeddedRedis
 from .hub import REMOTE, key_file, public_address
 from .preflight import Prepared
+from .repeated_errors import RepeatedErrors
 from .restarts import Exit, ExitAction, Role, RunStage
 from .run_events import RunEvents
 from .run_storage import may_have_begun
@@ -90,6 +91,7 @@ class Supervisor:
         self.killed_learners: tuple[str, ...] = ()
         """The learners that `stop` killed before they had uploaded their work."""
         self._show = show
+        self._repeated = RepeatedErrors()
         self._outputs: dict[str, Tail] = {}
         """A reader of each script's output file, by learner name."""
         self._join_notices: dict[str, Silence] = {}
@@ -204,7 +206,7 @@ class Supervisor:
         exited = {child.name for child, _ in exits}
         for name, output in self._outputs.items():
             if lines := output.lines(flush=name in exited):
-                self._show([f"[{name}] {line}" for line in lines])
+                self._show_output(name, lines)
         messages += [self._handle_exit(child, self._with_exit_details(child, ended), now) for child, ended in exits]
         if exits or self.processes.running() != self._published_pids:
             self.write_run_map()
@@ -214,6 +216,12 @@ class Supervisor:
             names = ", ".join(child.name for child in self._active_scripts())
             messages.append(f"the run has finished; waiting for {names} to exit")
         return [message for message in messages if message]
+
+    def _show_output(self, name: str, lines: list[str]) -> None:
+        # A session records its error before it raises it, so the record precedes the traceback.
+        outcomes = outcome.recorded(programs.outcomes_folder(self.folder, name))
+        errors = [each.message for each in outcomes if each.is_error]
+        self._show([f"[{name}] {self._repeated.shorten(line, name, errors)}" for line in lines])
 
     def _with_exit_details(self, child: Child, ended: Exit) -> Exit:
         """Return `ended` with two details filled in: whether the process had joined, and the error that ended it."""
@@ -259,7 +267,7 @@ class Supervisor:
                 error = self._error(child, ended)
                 if name in self.learners:
                     self.failure = error
-                return f"{name} will not be restarted: {error}"
+                return self._repeated.shorten(f"{name} will not be restarted: {error}", name, [ended.error])
             case ExitAction.ABORT:
                 self.write_run_map()
                 error = self._error(child, ended)

@@ -119,6 +119,26 @@ def test_a_script_whose_session_diverged_is_not_restarted(start: Start, tmp_path
     assert (raised.value.exit_code, supervisor.faults) == (Diverged.exit_code, 1)
 
 
+@pytest.mark.parametrize(("message", "expected"), [("same", ["same"]), ("{learner}", ["learner-1", "learner-2"])])
+def test_each_refusal_is_shown_once_while_the_run_lasts(
+    start: Start, tmp_path: Path, message: str, expected: list[str]
+) -> None:
+    (tmp_path / "train.py").write_text(
+        "import sys\n"
+        "from decoupled_diloco.common.errors import SettingError\n"
+        "from decoupled_diloco.common.process.outcome import records_errors\n"
+        "error = SettingError('refused: ' + sys.argv[1])\n"
+        "@records_errors\n"
+        "def step(): raise error\n"
+        "step()\n"
+    )
+    supervisor, shown = start(syncer_logs("joined") + f"{sys.executable} train.py {message}", learners=2)
+    with raises_with(DilocoError, "refused"):
+        wait_for(lambda: shown.extend(supervisor.check_processes(merged=False)), "both copies are given up on")
+    assert sorted(line.rpartition(" ")[2] for line in shown if "refused: " in line) == expected
+    assert all("refused: " in supervisor.folder.stderr(name).read_text() for name in supervisor.learners)
+
+
 def test_a_preempted_copy_is_always_restarted(start: Start) -> None:
     supervisor, shown = start(syncer_logs("joined") + "echo started; exit 143")
     supervise(supervisor, lambda: len(shown) > restarts.MAX_SCRIPT_FAILURES)
