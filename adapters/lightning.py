@@ -39,10 +39,11 @@ if TYPE_CHECKING:
 
 log = get_logger("learner")
 
+MIN_VERSION = "2.4"
 LIBRARIES = [name for name in ("lightning", "pytorch_lightning") if find_spec(name)]
 """Lightning ships as two packages. Each has its own Callback class, which its Trainer may require."""
 if not LIBRARIES:
-    raise MissingLibrary.of(__name__, "lightning>=2.4", extra="lightning")
+    raise MissingLibrary.of(__name__, f"lightning>={MIN_VERSION}", extra="lightning")
 IMPORTED = [name for name in LIBRARIES if name in sys.modules]
 _COPY_KEY = "diloco_copy"
 """The checkpoint key that records which of the learners of `diloco up` (1, 2, ...) saved the checkpoint."""
@@ -54,6 +55,7 @@ _RUN_KEY = "diloco_run"
 """The checkpoint key that records the name of the run."""
 _TRAINER_NAMES = (
     "fit_loop.on_run_end",
+    "fit_loop.restarting",
     "fit_loop._combined_loader.flattened",
     "fit_loop._data_fetcher",
     "fit_loop.epoch_loop._batches_that_stepped",
@@ -68,6 +70,7 @@ _CALLBACK_NAMES = {
         "_should_skip_saving_checkpoint",
         "_monitor_candidates",
         "_every_n_train_steps",
+        "_last_global_step_saved",
         "_save_topk_checkpoint",
         "_save_last_checkpoint",
     ),
@@ -118,6 +121,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         """Whether the checkpoint follows an epoch's last batch. Lightning also counts an epoch that was cut short."""
         self._epochs: RunEpochs | None = None
         """Set if the run assigns the rows. Epochs and validation then follow the run instead of this learner."""
+        self._top_k_steps: dict[str, int] = {}
+        """By state key, the step of each ModelCheckpoint's latest turn to save a file other than `last.ckpt`."""
         self._loaders: Any = None
         """Lightning's CombinedLoader as of the last reseeding, kept to notice when the Trainer reloads its data."""
 
@@ -135,7 +140,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         connector = trainer._data_connector  # noqa: SLF001
         type(connector).prepare_data(connector)
 
+    @outcome.records_errors
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        _check_version(_package(trainer))  # a script can add this callback without install()
         if trainer.ckpt_path is not None:
             limits = _Limits(trainer)
             connector = trainer._checkpoint_connector  # noqa: SLF001
@@ -220,6 +227,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - it has already begun to read in the old order
         self._claim_directories(trainer)
         self._continue_checkpoints(trainer)
+        self._watch_checkpoints(trainer)
         training.wrap(trainer.fit_loop, "on_run_end", partial(self._end, trainer))
         training.wrap(trainer.fit_loop.epoch_loop, "_should_check_val_fx", partial(self._should_validate, trainer))
         if trainer.progress_bar_callback is not None:
@@ -227,7 +235,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._continue_or_stop(trainer)
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._epoch_is_empty = True
+        # Lightning 2.4 resumes an epoch that has no batches left, which does not mean that the data has run out.
+        self._epoch_is_empty = not trainer.fit_loop.restarting
         self._reseed(trainer)
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
@@ -413,7 +422,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._finish(stopped_early=trainer.should_stop)
         self._continue_or_stop(trainer)
         if self._training.session.finished:
-            _save_last_step(trainer)
+            _save_last_step(trainer, self._top_k_steps)
         with self._training.ending():
             on_run_end()
 
@@ -489,6 +498,15 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 # Lightning ignores the state of another directory. It never deletes the files in one.
                 saver.load_state_dict(state | {"dirpath": saver.dirpath})
 
+    def _watch_checkpoints(self, trainer: Trainer) -> None:
+        def save_top_k(key: str, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            save(*args, **kwargs)
+            self._top_k_steps[key] = trainer.global_step
+
+        self._top_k_steps.clear()
+        for saver in _callbacks(trainer, "ModelCheckpoint"):
+            self._training.wrap(saver, "_save_topk_checkpoint", partial(save_top_k, saver.state_key))
+
     def _show_run_progress(self, draw: Callable[..., None], trainer: Trainer, *args: Any) -> None:
         """Make the progress bar count global steps instead of the batches of an epoch."""
         *others, batch_idx = args
@@ -525,8 +543,7 @@ def callback_of(trainer: Trainer) -> DilocoCallback | None:
 def install(trainer: Trainer, callback: DilocoCallback) -> None:
     """Add the callback, unless the Trainer has it. Lightning requires checkpoint callbacks to come last."""
     package = _package(trainer)
-    if TorchVersion(version := import_module(package).__version__) < "2.4":
-        raise SettingError(f"{package} {version} is not supported; install {package}>=2.4")
+    _check_version(package)
     if callback not in trainer.callbacks:
         trainer.callbacks.insert(len(trainer.callbacks) - len(_callbacks(trainer, "Checkpoint")), callback)
     if copy_number() > 1:
@@ -542,6 +559,11 @@ def install(trainer: Trainer, callback: DilocoCallback) -> None:
         # Unlike `diloco up`, `diloco learner` cannot tell whether the file is that of a restart or of a replica.
         is_replica = is_launched and not copy_number()
         saver.overwrite |= is_replica or bool(os.environ.get(RESTART_VARIABLE))
+
+
+def _check_version(package: str) -> None:
+    if TorchVersion(version := import_module(package).__version__) < MIN_VERSION:
+        raise SettingError(f"{package} {version} is not supported; install {package}>={MIN_VERSION}")
 
 
 def _move_loggers(trainer: Trainer) -> None:
@@ -702,9 +724,12 @@ def _newest_checkpoint(saver: Any) -> dict[str, Any]:
     return checkpoint if "callbacks" in checkpoint else {}
 
 
-def _save_last_step(trainer: Trainer) -> None:
+def _save_last_step(trainer: Trainer, top_k_steps: Mapping[str, int]) -> None:
     """Make each ModelCheckpoint save the final model, since the last step rarely falls on its save interval."""
     for saver in _callbacks(trainer, "ModelCheckpoint"):
+        if top_k_steps.get(saver.state_key) != trainer.global_step:
+            # Older releases write `last.ckpt` at the end of every epoch, and then consider the step saved.
+            saver._last_global_step_saved = 0  # noqa: SLF001
         if not saver._should_skip_saving_checkpoint(trainer):  # noqa: SLF001
             metrics = saver._monitor_candidates(trainer)  # noqa: SLF001
             if saver.monitor is None and (saver.every_n_epochs or saver._every_n_train_steps):  # noqa: SLF001

@@ -193,6 +193,13 @@ def test_a_wrong_address_is_one_message(tmp_path: Path) -> None:
         trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9", join_timeout_seconds=0.5)).fit(Module(), batches())
 
 
+def test_the_callback_refuses_an_old_lightning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lightning.__version__", "2.3.3")
+    trainer = Trainer(accelerator="cpu", barebones=True, max_steps=1, callbacks=[DilocoCallback("tcp://127.0.0.1:9")])
+    with raises_with(SettingError, "lightning 2.3.3", "lightning>=2.4"):
+        trainer.fit(Module(), [])
+
+
 def test_a_trainer_with_two_callbacks_is_refused(tmp_path: Path) -> None:
     joined = DilocoCallback("tcp://127.0.0.1:9")
     with pytest.raises(DilocoError, match=r"^this Trainer has two DilocoCallbacks; [^\n]*$"):

@@ -346,6 +346,7 @@ def test_a_hook_cannot_replace_the_final_model(run: SyncerRun, tmp_path: Path, l
     assert script.holds_final_model(run)
 
 
+@pytest.mark.skipif(not hasattr(pl.callbacks, "WeightAveraging"), reason="needs Lightning 2.6")
 def test_weight_averaging_ends_with_the_final_model(run: SyncerRun, tmp_path: Path) -> None:
     with logged(tmp_path) as events:
         script = Script("lightning", run.address).train(pl.callbacks.WeightAveraging(), max_steps=12)
