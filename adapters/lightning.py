@@ -520,6 +520,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             batch_idx = step - 1
         elif getattr(bar, "train_progress_bar_id", None) is not None:
             bar.progress.update(bar.train_progress_bar_id, total=steps, description=f"Epoch {trainer.current_epoch}")
+            bar.progress.update(bar.train_progress_bar_id, completed=step - 1)  # Lightning 2.4 only adds to this
             batch_idx = step - 1
         draw(trainer, *others, batch_idx)
 
