@@ -172,7 +172,8 @@ class BoundaryHandler:
         if is_newly_nonfinite:
             self._begin_reset()
         self._recorder.publish(is_idle=is_idle)
-        answered = self._answer(pending.calls, is_idle=is_idle)
+        room = None if pending.preempted else pending.capture_room  # a preempted learner cannot answer later
+        answered = self._answer(pending.calls, is_idle=is_idle, room=room)
         if pending.tokens is not None or pending.arrivals or answered:
             self._tape.boundary(self._counters.now, pending.arrivals, reset=pending.reset, answered=answered)
 
@@ -185,10 +186,10 @@ class BoundaryHandler:
         if pending.reset and self._is_resetting:
             self._end_reset()
 
-    def _answer(self, calls: tuple[Call, ...], *, is_idle: bool = False) -> list[Call]:
+    def _answer(self, calls: tuple[Call, ...], *, is_idle: bool = False, room: int | None = None) -> list[Call]:
         if not calls or self._is_resetting:
             return []
-        answered = self._exchange.answer(calls, is_idle=is_idle)
+        answered = self._exchange.answer(calls, is_idle=is_idle, room=room)
         if answered:
             self._link.wake()
         return answered

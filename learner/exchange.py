@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from ..common.net.messages import Call
-from ..common.tensors.device import synchronize
+from ..common.tensors.device import synchronize, wait_for
 from .model.local_model import LocalModel
 from .state.counters import Counters, Counts
 from .state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment, UnmergedWork
@@ -27,7 +27,6 @@ class ModelExchange:
         self._mailbox = mailbox
         self._captures: dict[int, Capture] = {}
         """The last uploaded copy of each fragment, if --adopt may add the training since then to the merged version."""
-        self._keeps_captures = joined.settings.rebases(0)
 
     @property
     def versions(self) -> tuple[int, ...]:
@@ -68,12 +67,21 @@ class ModelExchange:
         """Undo any training since `load_final`."""
         self.load_final(self.anchors)
 
-    def answer(self, calls: Sequence[Call], *, is_idle: bool = False) -> list[Call]:
-        """Copy and queue for upload each requested fragment that is ready. Return the requests that were answered."""
-        wanted = [call for call in calls if self.counters.may_answer(call, is_idle=is_idle)]
+    def answer(self, calls: Sequence[Call], *, is_idle: bool = False, room: int | None = None) -> list[Call]:
+        """Copy and queue for upload each requested fragment that is ready. Return the requests that were answered.
+
+        A run ends by calling all fragments at once, and their copies would take as much memory as the model. So only
+        `room` final calls are answered, or all if it is None. The rest wait for the encoder, but never for the link.
+        """
+        ready = [call for call in calls if self.counters.may_answer(call, is_idle=is_idle)]
+        # A round waits only briefly after its first delta, so all learners must answer in the same order.
+        final = sorted((call for call in ready if call.is_final), key=lambda call: call.round_id)
+        wanted = [call for call in ready if not call.is_final] + final[:room]
         for call in wanted:
             capture = self._capture(call)
-            if self._keeps_captures:
+            if call.is_final:
+                wait_for(capture.ready)  # this frees its device memory before the next copy, and delays no step
+            if self._keeps_capture(call):
                 self._captures[call.fragment] = capture
             self._mailbox.put_capture(capture)
         return wanted
@@ -118,10 +126,14 @@ class ModelExchange:
             return False
         return self.settings.rebases(self.counters.now.steps - capture.until.steps)
 
+    def _keeps_capture(self, call: Call) -> bool:
+        """Return whether a rebase may need the copy that answers `call`. No training follows a final call."""
+        return self.settings.rebases(0) and not call.is_final
+
     def _capture(self, call: Call) -> Capture:
         fragment = self.plan.fragments[call.fragment]
         anchor = self.anchors[call.fragment]
-        is_read = self._mailbox.sends(call.fragment) or self._keeps_captures
+        is_read = self._mailbox.sends(call.fragment) or self._keeps_capture(call)
         theta = self.local_model.new_buffer(fragment.length if is_read else 0)
         ready = self.local_model.capture(fragment, theta) if is_read else ()
         since, until = self.counters.captured(call)

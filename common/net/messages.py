@@ -25,7 +25,7 @@ from ..hardware import ALL_CORES, Hardware
 from ..model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 24
+PROTOCOL = 25
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -352,6 +352,8 @@ class Call(Message, kind="call"):
     """The learners whose deltas were merged into `version`. Each of them must adopt that version before it answers."""
     deferred: tuple[str, ...] = _f(_list(_name, 10_000), default=())
     """Learners that must not send their delta yet. The Call is repeated without a name when its turn comes."""
+    is_final: bool = _f(_flag, default=False)
+    """Whether this is the fragment's last round. The run then needs no more steps, and calls all fragments at once."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,7 +18,7 @@ from typing import Any
 
 from decoupled_diloco.common.config import HEARTBEAT_SECONDS, LearnerConfig, SyncerConfig
 from decoupled_diloco.common.errors import DilocoError, MergeFailed
-from decoupled_diloco.common.net.messages import EVERYONE, Message, Plane, SyncerHeartbeat, Who
+from decoupled_diloco.common.net.messages import EVERYONE, MAX_CALLS, Message, Plane, SyncerHeartbeat, Who
 from decoupled_diloco.common.run.tape import TapeWriter
 from decoupled_diloco.learner.protocol.core import LearnerCore
 from decoupled_diloco.learner.protocol.heartbeat import ByteCounts
@@ -366,7 +366,9 @@ class VirtualLink:
     """The virtual counterpart of `Link`: connects a learner's core to the virtual network."""
 
     def __init__(self, network: VirtualNetwork, config: LearnerConfig, me: Identity) -> None:
-        self.config, self.me, self.mailbox = config, me, Mailbox()
+        self.config = config
+        self.me = me
+        self.mailbox = Mailbox(queued_captures=MAX_CALLS)  # encoding takes no virtual time, so no call waits for it
         self.may_stop = False
         self.name, self.ended_at = me.name, math.inf
         self.on_joined: Callable[[VirtualLink, Joined], object] = lambda link, joined: None  # noqa: ARG005

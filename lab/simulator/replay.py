@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import Malformed, MergeFailed, SettingError, TapeError
-from decoupled_diloco.common.net.messages import Call, Delta, Who
+from decoupled_diloco.common.net.messages import MAX_CALLS, Call, Delta, Who
 from decoupled_diloco.common.run.tape import BROKEN, STATE_SUFFIX, Row, RunTape, TapeFile
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragments import Plan
@@ -302,7 +302,7 @@ class _ReplayedLearner:
             incarnation=int(file["incarnation"]),
             layout=context.plan.layout,
         )
-        self._mailbox = _TapedMailbox()
+        self._mailbox = _TapedMailbox(queued_captures=MAX_CALLS)  # the tape decides which calls are answered
         first = file.rows[0].get("adopted", ()) if file.rows and file.rows[0].get("steps") == 0 else ()
         self._mailbox.deliver([Arrival(p, context.term, self._version(2, p, v)) for p, _, v, _ in first])
         self._me, self._trainee = me, TaskTrainee(DetachedLink(me, self._mailbox), joined, context.task)

@@ -216,7 +216,7 @@ class RankZeroLockstep(MeshLockstep):
         decision: Decision = {"progress": astuple(self._progress)}
         if (assignment := self._mailbox.rows.assignment) is not None:
             decision["assignment"] = assignment
-        for name in ("tokens", "nonfinite", "preempted", "exhausted", "is_over", "run_stopped"):
+        for name in ("tokens", "nonfinite", "preempted", "exhausted", "is_over", "run_stopped", "capture_room"):
             decision[name] = getattr(boundary, name)
         if boundary.arrivals:
             decision["arrivals"] = [
@@ -280,4 +280,5 @@ class OtherRankLockstep(MeshLockstep):
             exhausted=decision["exhausted"],
             is_over=decision["is_over"],
             run_stopped=decision["run_stopped"],
+            capture_room=decision["capture_room"],
         )

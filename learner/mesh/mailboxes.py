@@ -99,6 +99,9 @@ class OtherRankMailbox(Mailbox):
         """Return this rank's shards of a whole model, given the version and the digest of each fragment."""
         return tuple(self.shard(p, version, digest) for p, (version, digest) in enumerate(model))
 
+    def idle(self, seconds: float) -> None:
+        """Return at once. The next boundary waits for rank 0, which knows when there is work."""
+
     def sends(self, fragment: int) -> bool:
         return self._sends(fragment)
 

@@ -16,7 +16,6 @@ Only `wait_joined` and `idle` block. In a mesh, the ranks also agree on each bou
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -154,6 +153,8 @@ class Boundary(NamedTuple):
     """Whether the run needs no more steps from this learner, so that the learner waits for the final model."""
     run_stopped: bool = False
     """Whether the learner must leave because the run was stopped, and not because of a local signal."""
+    capture_room: int = 0
+    """How many final calls may be answered now. The others have to wait until the network thread has caught up."""
 
 
 class Mailbox:
@@ -163,8 +164,11 @@ class Mailbox:
     Private attributes are accessed under the lock.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, queued_captures: int = 1) -> None:
+        """At the end of a run, up to `queued_captures` fragment copies wait while the network thread encodes others."""
         self._changed = threading.Condition()
+        self._queued_captures = queued_captures
+        self._captures_taken = threading.Event()
         self._arrivals: dict[int, Arrival] = {}
         self._calls: tuple[Call, ...] = ()
         self._reset = self._nonfinite = self._wants_reset = False
@@ -212,6 +216,7 @@ class Mailbox:
             return self._pending(None)
 
     def _pending(self, tokens: int | None) -> Boundary:
+        is_ending = self._clock.is_over or any(call.is_final for call in self._calls)
         return Boundary(
             arrivals=tuple(self._arrivals.values()),
             calls=self._calls,
@@ -222,7 +227,8 @@ class Mailbox:
             tokens=tokens,
             preempted=self.must_leave,
             run_stopped=self.run_stopped,
-            is_over=self._clock.is_over or self._clock.is_probably_over or self.rows.is_exhausted,
+            is_over=is_ending or self._clock.is_probably_over or self.rows.is_exhausted,
+            capture_room=max(0, self._queued_captures - len(self._captures)),
         )
 
     # --- for the network thread --------------------------------------------------------------------------------------
@@ -304,7 +310,9 @@ class Mailbox:
     def take_captures(self) -> list[Capture]:
         with self._changed:
             captures, self._captures = self._captures, []
-            return captures
+        if captures:
+            self._captures_taken.set()
+        return captures
 
     def take_reset_request(self) -> bool:
         with self._changed:
@@ -348,8 +356,9 @@ class Mailbox:
                 self._steps_since_status += 1
 
     def idle(self, seconds: float) -> None:
-        """Sleep between polls while the learner waits for the final model."""
-        time.sleep(seconds)
+        """Sleep between polls while the learner waits for the final model. Room for a capture ends the sleep."""
+        self._captures_taken.wait(seconds)
+        self._captures_taken.clear()
 
     def request_stop(self) -> None:
         """Ask the syncer to end the run."""

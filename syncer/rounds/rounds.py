@@ -433,6 +433,7 @@ class Rounds:
             attempt=call.attempt,
             contributors=self.accounts.contributors[call.fragment],
             deferred=tuple(sorted({name for name, _ in call.deferred.keys() - call.answers.keys()})),
+            is_final=call.drains,
         )
 
     # --- recovery ----------------------------------------------------------------------------------------------------
