@@ -1,26 +1,19 @@
 """Keeps the syncer's tensors within a memory budget by spilling the rest to mapped files.
 
-The syncer never modifies a finished tensor, so a spill file is written once with `write` and then only read through a
-private mapping. A full disk is therefore an error from `write` and never a SIGBUS, even on a copy-on-write file system.
-The files have no name, so the kernel frees them when the process exits, however it exits.
+The syncer never modifies a finished tensor, so each spill file is written only once (see `SpillFile`).
 
 Like the memory pool, the budget belongs to the process. Nothing is spilled before `configure` is called.
 """
 
 from __future__ import annotations
 
-import errno
 import math
-import mmap
-import os
 import shutil
-import tempfile
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -35,7 +28,8 @@ from ...common.log import get_logger
 from ...common.process.limits import is_memory_backed, raise_file_limit, usable_memory_bytes
 from ...common.tensors.flat_vectors import bytes_of, new_vector
 from ...common.tensors.fragments import Plan
-from ...common.tensors.memory_pool import POOLED_BYTES, release_unused
+from ...common.tensors.memory_pool import POOLED_BYTES
+from ...common.tensors.spill_file import SpillFile
 
 log = get_logger("syncer")
 
@@ -226,51 +220,6 @@ def file_for_payload(size: int, in_memory_bytes: int) -> SpillFile | None:
         return None
     raise_file_limit()
     return SpillFile(_budget.directory, size)
-
-
-class SpillFile:
-    """A nameless file that is written in pieces, and then mapped. Methods raise OSError."""
-
-    def __init__(self, directory: Path, size: int) -> None:
-        release_unused()
-        directory = nearest_existing(directory)
-        if shutil.disk_usage(directory).free < size:  # so that retries do not take the last space from the log
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        with tempfile.TemporaryFile(dir=directory) as file:
-            self._descriptor = os.dup(file.fileno())
-            self._size = size
-        weakref.finalize(self, _close, self._descriptor).atexit = False
-
-    def write(self, offset: int, content: memoryview) -> None:
-        while content:
-            written = os.pwrite(self._descriptor, content, offset)
-            offset = offset + written
-            content = content[written:]
-
-    def map(self, dtype: torch.dtype) -> Tensor:
-        os.close(os.dup(self._descriptor))  # network file systems report a failed write on close
-        mapping = mmap.mmap(self._descriptor, self._size, access=mmap.ACCESS_COPY)
-        array = np.frombuffer(mapping, np.uint8)
-        weakref.finalize(array, _unmap_queue().put, mapping).atexit = False
-        return torch.frombuffer(array.data, dtype=dtype)
-
-
-def _close(descriptor: int) -> None:
-    with suppress(OSError):  # `write` or `map` has reported it
-        os.close(descriptor)
-
-
-@cache
-def _unmap_queue() -> SimpleQueue[mmap.mmap]:
-    """Return the queue of a thread that frees mapped files, so that the syncer's loop never waits for the disk."""
-    queue: SimpleQueue[mmap.mmap] = SimpleQueue()
-
-    def drop() -> None:
-        while True:
-            queue.get()
-
-    threading.Thread(target=drop, name="unmap", daemon=True).start()
-    return queue
 
 
 def check_capacity(plan: Plan, copies: int, directory: Path, memory_gb: float) -> None:

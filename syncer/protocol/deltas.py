@@ -17,6 +17,7 @@ from ...common.net.messages import LAST_DELTA, Chunked, Delta, Who
 from ...common.net.transfer import Assembly
 from ...common.tensors.codec import CODECS
 from ...common.tensors.flat_vectors import bytes_of
+from ...common.tensors.spill_file import SpillFile
 from ..model import spill
 from ..model.global_model import GlobalModel
 from ..rounds.types import ClosedRound, Contribution
@@ -34,7 +35,7 @@ def _identity(delta: Delta) -> tuple[int, int, int]:
 class _Payload(Assembly):
     """The chunks of one delta that have arrived so far, in memory or in a spill file."""
 
-    def __init__(self, identity: tuple[int, int, int], size: int, file: spill.SpillFile | None) -> None:
+    def __init__(self, identity: tuple[int, int, int], size: int, file: SpillFile | None) -> None:
         super().__init__(size)
         self.identity = identity
         self.file = file

@@ -44,7 +44,7 @@ def write_folder(
         FileExistsError: Another writer has completed the folder.
         OSError: The storage failed.
     """
-    from .tensor_file import tensor_chunks  # noqa: PLC0415
+    from ...common.tensors.tensor_chunks import tensor_chunks  # noqa: PLC0415
 
     document = json.dumps(state).encode()
     listed = {}

@@ -30,10 +30,10 @@ from ...common.tensors.fragments import (
     tensor_from_wire,
 )
 from ...common.tensors.static_tensor_format import static_tensors
+from ...common.tensors.tensor_chunks import tensor_chunks
 from ..model import spill
 from ..model.global_model import GlobalModel
 from .adapter_folder import WEIGHTS, is_adapter_folder, read_adapter
-from .tensor_file import tensor_chunks
 
 
 def save_model(model: GlobalModel, path: Path) -> None:
