@@ -27,6 +27,7 @@ from ..common.log import get_logger
 from ..common.process import outcome
 from ..learner.arguments import launcher_options
 from ..learner.checks.step_counter import PendingTokens
+from ..learner.model.temporary_copy import temporary_copies
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, reseed_order, reseed_workers
 from .output_directory import SIDE_DIRECTORY, OutputDirectory, wait_for_lock
@@ -301,9 +302,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             with self.session.global_weights():
                 # The entries are views of the model, so copy them before the local weights return. The device may have
                 # no room for that, and the frozen base does not change.
-                checkpoint[key] = {
-                    name: each if name in base else each.to("cpu", copy=True) for name, each in checkpoint[key].items()
-                }
+                state = checkpoint[key]
+                names = [name for name, each in state.items() if name not in base and isinstance(each, Tensor)]
+                state.update(zip(names, temporary_copies([state[name] for name in names]), strict=True))
 
     @outcome.records_errors
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:

@@ -822,8 +822,9 @@ class Session:
     def global_weights(self) -> Iterator[tuple[int, ...]]:
         """Temporarily load the latest global weights into the model, for example to evaluate them.
 
-        The local weights are restored exactly on exit, from a copy of the trainable parameters in host memory (or on
-        `public_device`). Time inside the block counts as neither training nor waiting.
+        The local weights are restored exactly on exit, from a copy of the trainable parameters. A large copy is kept in
+        a temporary file if a disk has room, and otherwise in host memory (see docs/train/gpus.md). Time inside the
+        block counts as neither training nor waiting.
 
         Yields:
             The version of each fragment.

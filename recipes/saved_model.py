@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
@@ -17,6 +16,7 @@ from ..common.files import create_folder, write_json
 from ..common.run.folder import display_path
 from ..common.tensors.fragments import Layout, Provenance
 from ..learner.model.base import provenance_of
+from ..learner.model.temporary_copy import temporary_copies
 from ..syncer.storage.adapter_folder import PEFT_PREFIX, WEIGHTS, without_adapter_name
 from .huggingface_task import HuggingFaceTask, load_tokenizer
 from .pretrained import explained, full_name
@@ -111,5 +111,5 @@ def make_readable(target: Path) -> None:
 
 def _save_tensors(tensors: Mapping[str, Tensor], file: Path) -> None:
     # safetensors refuses tensors that share memory, as tied weights do.
-    copies = {name: each.to("cpu", memory_format=torch.contiguous_format, copy=True) for name, each in tensors.items()}
-    save_file(copies, file, {"format": "pt"})
+    copies = [each.contiguous() for each in temporary_copies(list(tensors.values()))]
+    save_file(dict(zip(tensors, copies, strict=True)), file, {"format": "pt"})

@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import ParamSpec, TypeVar
 
 import torch
-from safetensors import SafetensorError
-from safetensors.torch import save_file
 from torch import Tensor, distributed, nn
 
 from ...common.errors import Malformed
@@ -30,8 +28,10 @@ from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import bytes_of, copy_all, new_vector, rows_of, views
 from ...common.tensors.fragments import MERGED_KINDS, Fragment, Plan
 from ...common.tensors.static_tensor_format import static_tensors
+from ...common.tensors.tensor_chunks import tensor_chunks
 from .layout import inventory
 from .shards import gathered
+from .temporary_copy import temporary_copies
 from .tensors import TensorEntry, own_part, reshard_modules
 
 P = ParamSpec("P")
@@ -162,7 +162,7 @@ class LocalModel:
         """Set the fragment to `public + (current - captured)`: the merged weights plus the training since upload."""
         sources = self.sources(fragment)
         with self._incoming(fragment, public) as news:
-            olds, _ = upload(views(fragment, captured), sources)  # nothing overwrites a capture
+            olds = upload(views(fragment, captured), sources)  # nothing overwrites a capture
             self._write(
                 fragment, [(now.float() - old).add_(new) for now, old, new in zip(sources, olds, news, strict=True)]
             )
@@ -174,10 +174,10 @@ class LocalModel:
             mark_in_use(public)  # it belongs to the network thread's stream
             yield views(fragment, public)
         elif not self.is_pinned:
-            yield upload(views(fragment, public), self.sources(fragment))[0]
+            yield upload(views(fragment, public), self.sources(fragment))
         else:
             buffer = self._staging_buffer()  # only a copy from pinned memory is asynchronous
-            yield upload(views(fragment, buffer[: len(public)].copy_(public)), self.sources(fragment))[0]
+            yield upload(views(fragment, buffer[: len(public)].copy_(public)), self.sources(fragment))
             # The buffer stays busy until the model is written. Otherwise the transfers could run ahead of the writes,
             # and a whole model could pile up on the device.
             self._staging.append((buffer, record_events(self.devices)))
@@ -253,7 +253,7 @@ class LocalModel:
     @torch.no_grad()
     def keep_parameters(self, *, masters: bool = False) -> list[Tensor]:
         """Return copies of the trainable parameters (or their `masters`) and averaged buffers, for `put_back`."""
-        return [tensor.to(self.public_device, copy=True) for tensor in self._merged_tensors(masters)]
+        return temporary_copies(self._merged_tensors(masters))
 
     @outside_inference_mode
     @torch.no_grad()
@@ -282,7 +282,7 @@ class LocalModel:
         """Save all tensors except the base model as one safetensors file. Aliases of tied tensors go into the metadata.
 
         Master weights replace their parameters. With a `group`, all its ranks must call this method. The first one
-        gathers the model on the host and writes.
+        writes, one tensor at a time.
 
         Raises:
             OSError: The file cannot be written. Raised on all ranks.
@@ -290,22 +290,28 @@ class LocalModel:
         self.find_buffers()
         base = {spec.name for spec in self.plan.layout.base}
         entries = [entry for entry in self.all_entries if entry.name not in base]
-        is_writer = group is None or group.rank() == 0
-        tensors = {}
+        forms = {entry.name: (entry.source.dtype, entry.source.shape) for entry in entries}
+        tied = {name: entry.name for entry in entries for name in entry.names[1:]}
+        header = {"format": "pt", **tied, **metadata}
+        chunks = tensor_chunks(forms, self._gather_on_host, header)
         problem = [""]
-        for entry in entries:
-            whole = gathered(entry.source.detach())
-            if is_writer:
-                tensors[entry.name] = whole.to("cpu", memory_format=torch.contiguous_format, copy=True)
-        if is_writer:
-            tied = {name: entry.name for entry in entries for name in entry.names[1:]}
+        if group is None or group.rank() == 0:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 with replacing(path) as aside:
-                    save_file(tensors, aside, metadata={"format": "pt", **tied, **metadata})
-            except (OSError, SafetensorError) as error:
+                    aside.touch(0o600)  # it includes the site's local tensors
+                    with aside.open("wb") as file:
+                        file.writelines(chunks)
+            except OSError as error:
                 problem = [str(error)]
+        for _ in chunks:  # every rank must take part in every gather, even after a failed write
+            pass
         if group is not None:  # also keeps the other ranks from exiting, upon which torchrun would kill the writer
             distributed.broadcast_object_list(problem, distributed.get_global_rank(group, 0), group)
         if problem[0]:
             raise OSError(problem[0])
+
+    def _gather_on_host(self, name: str) -> Tensor:
+        """Return a whole tensor's values as a plain host tensor, even if the model holds a tensor subclass."""
+        whole = gathered(self._entries[name].source.detach())
+        return torch.empty(whole.shape, dtype=whole.dtype, device="cpu").copy_(whole)

@@ -1,0 +1,94 @@
+"""Temporary copies of a whole model, which go into a file if they are large.
+
+A script may first evaluate or save hours after its start, and should not need more memory then. The kernel caches the
+file while memory is free, and evicts it otherwise.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from itertools import accumulate
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from ...common.files import nearest_existing
+from ...common.log import get_logger
+from ...common.process.limits import is_memory_backed
+from ...common.tensors.flat_vectors import bytes_of
+from ...common.tensors.spill_file import SpillFile
+from ...common.units import size
+
+log = get_logger("learner")
+
+MIN_FILE_BYTES = 64 * 10**6
+"""Smaller copies stay in memory, where they take far less than PyTorch itself."""
+MAX_DISK_SHARE = 1 / 4
+"""A copy takes at most this share of a disk's free space, because the script may be about to save a checkpoint there.
+With Adam's state, that is three times as large."""
+ALIGN_BYTES = 64
+"""Alignment of each tensor in the file, as in PyTorch's own allocator."""
+
+
+def temporary_copies(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return exact copies on the host: in a mapped file if they are large and a disk has room, or else in memory."""
+    plain = {index: tensor for index, tensor in enumerate(tensors) if _is_plain(tensor)}
+    mapped = dict(zip(plain, _spill(list(plain.values())), strict=False))
+    return [mapped[index] if index in mapped else tensor.to("cpu", copy=True) for index, tensor in enumerate(tensors)]
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    """Return whether a tensor has bytes, and can be rebuilt from them with its dtype and shape."""
+    is_dense = tensor.layout == torch.strided and not tensor.is_quantized
+    return type(tensor) in (Tensor, torch.nn.Parameter) and is_dense and tensor.numel() > 0
+
+
+def _spill(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return copies in a file on the first usable disk, or [] if they have to stay in memory."""
+    total_bytes = sum(tensor.nbytes for tensor in tensors)
+    if total_bytes < MIN_FILE_BYTES:
+        return []
+    for directory in _directories():
+        with suppress(OSError):  # the folder is read-only, or its disk has filled up meanwhile
+            has_room = total_bytes <= MAX_DISK_SHARE * shutil.disk_usage(nearest_existing(directory)).free
+            if has_room and not is_memory_backed(directory):
+                return _write_and_map(tensors, directory)
+    _warn_once(total_bytes)
+    return []
+
+
+def _directories() -> Iterator[Path]:
+    with suppress(FileNotFoundError):  # a read-only container may have no temporary folder
+        yield Path(tempfile.gettempdir())
+    if volume := os.environ.get("DILOCO_DIRECTORY"):  # under Compose, whose /tmp is in memory
+        yield Path(volume)
+    yield Path()
+
+
+def _write_and_map(tensors: Sequence[Tensor], directory: Path) -> list[Tensor]:
+    padded_sizes = (tensor.nbytes + -tensor.nbytes % ALIGN_BYTES for tensor in tensors[:-1])
+    offsets = list(accumulate(padded_sizes, initial=0))
+    file = SpillFile(directory, offsets[-1] + tensors[-1].nbytes)
+    for tensor, offset in zip(tensors, offsets, strict=True):
+        file.write(offset, bytes_of(tensor))
+    content = bytes_of(file.map(torch.uint8))
+    # Each copy gets its own storage, because torch.save() refuses views of one storage with different dtypes.
+    return [
+        torch.frombuffer(content, dtype=tensor.dtype, count=tensor.numel(), offset=offset).view(tensor.shape)
+        for tensor, offset in zip(tensors, offsets, strict=True)
+    ]
+
+
+@cache
+def _warn_once(total_bytes: int) -> None:
+    message = (
+        f"a temporary copy of the model takes {size(total_bytes)} of memory; to keep it in a file instead, set TMPDIR "
+        f"to a folder on a disk with {size(round(total_bytes / MAX_DISK_SHARE))} free"
+    )
+    log.warning("copy_in_memory", message=message)
