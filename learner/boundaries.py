@@ -168,7 +168,7 @@ class BoundaryHandler:
     def _exchange_fragments(self, pending: Boundary, *, is_idle: bool) -> None:
         # Non-finite values that appear during a reset come from the weights that it replaces.
         is_newly_nonfinite = pending.nonfinite and not self._is_resetting
-        self._adopt(pending)
+        self._adopt(pending, is_waiting=is_idle or pending.is_over)
         if is_newly_nonfinite:
             self._begin_reset()
         self._recorder.publish(is_idle=is_idle)
@@ -177,12 +177,12 @@ class BoundaryHandler:
         if pending.tokens is not None or pending.arrivals or answered:
             self._tape.boundary(self._counters.now, pending.arrivals, reset=pending.reset, answered=answered)
 
-    def _adopt(self, pending: Boundary) -> None:
+    def _adopt(self, pending: Boundary, *, is_waiting: bool = False) -> None:
         if not pending.arrivals:
             return
         self._buffers.before_adoption(pending.arrivals)
         with self._checks.low_precision.adoption({arrival.fragment for arrival in pending.arrivals}):
-            self._exchange.adopt(pending.arrivals, reset=pending.reset)
+            self._exchange.adopt(pending.arrivals, reset=pending.reset, is_waiting=is_waiting)
         if pending.reset and self._is_resetting:
             self._end_reset()
 

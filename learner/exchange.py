@@ -47,9 +47,14 @@ class ModelExchange:
         self.adopt([Arrival(p, joined.term, public) for p, public in enumerate(joined.public)], reset=True)
         return replaced
 
-    def adopt(self, arrivals: Sequence[Arrival], *, reset: bool) -> None:
-        """Write received fragments into the model, as --adopt specifies. With `reset`, discard all local progress."""
+    def adopt(self, arrivals: Sequence[Arrival], *, reset: bool, is_waiting: bool = False) -> None:
+        """Write received fragments into the model, as --adopt specifies. With `reset`, discard all local progress.
+
+        A learner that `is_waiting` has no step to overlap the writes with, so its device holds only one at a time.
+        """
         for arrival in arrivals:
+            if is_waiting:
+                synchronize(self.local_model.devices)
             kept_since = self._write(arrival, may_keep_progress=not reset)
             self.anchors[arrival.fragment] = arrival.public
             self.counters.adopted(arrival.fragment, arrival.public.version, kept_since)

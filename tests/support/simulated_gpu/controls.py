@@ -31,6 +31,14 @@ def default_stream_bytes() -> int:
     return ctypes.c_long.in_dll(_library(), "default_stream_transfers").value
 
 
+def take_peak_bytes(kind: Literal["device", "pinned"]) -> int:
+    """Return the most memory of this kind that was in use since the previous call."""
+    peak = ctypes.c_long.in_dll(_library(), f"peak_{kind}_bytes")
+    result = peak.value
+    peak.value = ctypes.c_long.in_dll(_library(), f"{kind}_bytes").value
+    return result
+
+
 @contextmanager
 def fault(name: Literal["lacks_kernels", "is_out_of_memory"]) -> Iterator[None]:
     """Make the devices fail in this way inside the block."""

@@ -14,6 +14,7 @@
 #include <c10/core/impl/alloc_cpu.h>
 #include <torch/library.h>
 
+#include <atomic>
 #include <deque>
 #include <thread>
 
@@ -26,6 +27,7 @@ using Work = std::function<void()>;
 extern "C" {
 int lacks_float64 = 0, lacks_pinned_memory = 0, lacks_kernels = 0, is_out_of_memory = 0;
 long default_stream_transfers = 0;  // bytes copied between the host and a device on a default stream
+long device_bytes = 0, peak_device_bytes = 0, pinned_bytes = 0, peak_pinned_bytes = 0;
 }
 
 namespace {
@@ -117,6 +119,22 @@ Tensor alias(const Tensor& tensor, Device device) {
   return result;
 }
 
+// Counts an operator's result as device memory, until no tensor and no queued work refers to it.
+void count_as_device_memory(const Storage& storage) {
+  struct Block {
+    DataPtr data;
+    long bytes;
+  };
+  auto release = [](void* context) {
+    std::unique_ptr<Block> block(static_cast<Block*>(context));
+    std::atomic_ref(device_bytes) -= block->bytes;
+  };
+  auto* block = new Block{{}, (long)storage.nbytes()};
+  block->data = storage.set_data_ptr({storage.mutable_data(), block, release, kCPU});
+  Lock lock(mutex);
+  peak_device_bytes = std::max(peak_device_bytes, std::atomic_ref(device_bytes) += block->bytes);
+}
+
 bool is_pinned(const void* address) {
   Lock lock(mutex);
   auto block = pinned_blocks.upper_bound((char*)address);
@@ -128,6 +146,7 @@ bool is_pinned(const void* address) {
 struct PinnedAllocator final : Allocator {
   static void release(void* address) {
     Lock lock(mutex);
+    pinned_bytes -= pinned_blocks[(char*)address] - 1;
     pinned_blocks.erase((char*)address);
     c10::free_cpu(address);
   }
@@ -136,6 +155,7 @@ struct PinnedAllocator final : Allocator {
     Lock lock(mutex);
     auto* address = (char*)memset(c10::alloc_cpu(size + 1), NAN_BYTE, size);  // an empty block needs an address too
     pinned_blocks[address] = size + 1;
+    peak_pinned_bytes = std::max(peak_pinned_bytes, pinned_bytes += size);
     return {address, address, release, kCPU};
   }
   void copy_data(void* to, const void* from, size_t size) const override { default_copy_data(to, from, size); }
@@ -241,6 +261,7 @@ void launch(const c10::OperatorHandle& op, Stack* stack) {
       check_dtype(result);
       auto& storage = result.storage();
       if (only_allocates && storage.nbytes()) memset(storage.mutable_data(), NAN_BYTE, storage.nbytes());
+      count_as_device_memory(storage);
       return alias(result, *call.device);
     }));
   }

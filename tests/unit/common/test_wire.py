@@ -190,6 +190,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "steps_to": COUNTS,
     "codec": st.sampled_from(CODEC_NAMES),
     "delayed": st.booleans(),
+    "is_final": st.booleans(),
     "nonce": INCARNATIONS,
     "package": text(64),
     "reply_bytes": st.integers(0, PROBE_BYTES),
