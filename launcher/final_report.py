@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import shlex
 import shutil
 import time
@@ -23,9 +24,9 @@ from ..common.log import get_logger
 from ..common.printable import first_names, printable
 from ..common.process.stdio import echo
 from ..common.run.evaluation import EVALUATOR, Evaluation, from_evaluator, is_evaluation_loss
-from ..common.run.folder import REPORTED_PART, RunFolder, display_path
+from ..common.run.folder import REPORTED_PART, VERSION_ZERO, RunFolder, display_path
 from ..common.run.metrics import RunMetrics
-from ..common.units import bit_rate, rounded_time
+from ..common.units import bit_rate, rounded_time, size
 from ..monitor.alerts import advice_alerts, describe_early_end
 from ..monitor.checkpoints import read_checkpoints
 from ..monitor.console_without_markup import PlainConsole
@@ -44,6 +45,8 @@ log = get_logger("evaluator")
 _RESULT_FILES = ("model.safetensors", "report.html", "metrics.csv", "summary.json", "logs", "global", "tape")
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt")
 """File suffixes that an export rejects, because they suggest `torch.load`, which cannot read safetensors."""
+_LARGE_FOLDER_BYTES = 10**9
+"""The summary gives the size of a run's folder from this size on."""
 _SAMPLE_BYTES = 200
 _SAME_LOSS = 0.05
 """Relative tolerance within which two learners' evaluation losses count as equal. It allows for random masks."""
@@ -173,6 +176,30 @@ def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) ->
     show_verdict(RunSource.of_summary(folder), console)
     files = ", ".join(name for name in _RESULT_FILES if (folder.path / name).exists())
     console.print(f"in {folder.name}: {files}", soft_wrap=True)
+    if note := describe_large_folder(folder):
+        console.print(note, soft_wrap=True)
+
+
+def describe_large_folder(folder: RunFolder) -> str:
+    """Return the size of a finished run's folder and what may be deleted from it, or '' if the folder is small."""
+    total_bytes = _bytes_in(folder.path)
+    if total_bytes < _LARGE_FOLDER_BYTES:
+        return ""
+    note = f"the folder takes {size(total_bytes)}"
+    storage = folder.path / "global"
+    holds_checkpoints = (storage / VERSION_ZERO).exists()  # not with --storage
+    if holds_checkpoints and folder.model.exists():
+        note += f"; global/ ({size(_bytes_in(storage))}) is needed only to extend the run or to use its checkpoints"
+    return note
+
+
+def _bytes_in(directory: Path) -> int:
+    total = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(OSError):  # the syncer may still be deleting old checkpoints
+                total += Path(parent, name).lstat().st_size
+    return total
 
 
 def save_final_folder(folder: RunFolder) -> str:
