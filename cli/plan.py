@@ -98,6 +98,7 @@ def _describe(run: Forecast, request: PlanRequest) -> str:
     joining = sum(m.merged_share is not None for m in run.machines)
     broker_mbit = math.ceil(joining * max(run.needed_up_mbit, run.needed_down_mbit))
     memory = f"{size(run.syncer_memory_bytes)} of memory ({size(run.syncer_min_memory_bytes)} if it spills to disk)"
+    evaluating = f"{size(run.learner_eval_memory_bytes)} in a long evaluation"
     codecs = "".join(
         f" {flag(name)} {codec}"
         for name in ("codec_up", "codec_down")
@@ -113,6 +114,7 @@ def _describe(run: Forecast, request: PlanRequest) -> str:
             f"links     each learner needs {bit_rate(run.needed_up_mbit)} up and {bit_rate(run.needed_down_mbit)} down",
             f"traffic   {describe_traffic(run.hourly_bytes_up, run.hourly_bytes_down)}",
             f"broker    needs {bit_rate(broker_mbit)} plus joins; in total {size(received)} in, {size(sent)} out",
+            f"learners  each needs {size(run.learner_memory_bytes)} more host memory than alone ({evaluating})",
             f"syncer    {memory}, up to {size(run.syncer_disk_bytes)} of storage",
             f"merges    {run.merge_seconds:,.2f} s for the whole model, with --hub-cores {request.hub_cores}",
             "",

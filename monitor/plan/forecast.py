@@ -47,6 +47,8 @@ MAX_MERGE_CORES = 8
 """One thread flattens each matrix, and a fragment of a large transformer has about this many."""
 JOIN_ROUND_TRIPS = 2.5
 """Network round trips that a join takes in addition to the model's download."""
+LEARNER_BUFFERS = 12
+"""A learner's buffers take about as much host memory as this many f32 fragments (docs/train/gpus.md)."""
 NOTABLE_SLOWDOWN = 1.2
 """A run that takes this many times as long as its steps alone is reported as a problem."""
 
@@ -89,6 +91,10 @@ class Forecast:
     `hourly_bytes_*` in bytes per hour."""
     merge_seconds: float
     """The time that the syncer takes to merge every fragment once."""
+    learner_memory_bytes: int
+    """The peak of host memory that a learner needs in addition to its script's."""
+    learner_eval_memory_bytes: int
+    """That peak if the learner evaluates for a whole sync interval, while others merge."""
     syncer_memory_bytes: int
     syncer_min_memory_bytes: int
     """The memory that the syncer needs if it spills its state to disk."""
@@ -125,6 +131,7 @@ def forecast(
     run = _Prediction(setup, H)
     state_bytes = COPIES * setup.model_bytes
     min_memory_bytes = RESERVED_BYTES + MERGE_VECTORS * setup.model_bytes // run.P
+    learner_bytes = setup.model_bytes + LEARNER_BUFFERS * setup.model_bytes // run.P
     # The log is kept since the previous checkpoint, and for the best model.
     log_bytes = min(setup.update_bytes * request.steps // H, 3 * max(MIN_BYTES, MAX_BYTES_PER_PARAMETER * parameters))
     older_bytes = min(int(SyncerConfig.keep_gb * 1e9), request.steps // RunSettings.checkpoint_every * state_bytes)
@@ -142,6 +149,8 @@ def forecast(
         hourly_bytes_up=round(3600 * run.needed_up),
         hourly_bytes_down=round(3600 * run.needed_down),
         merge_seconds=setup.merge_seconds,
+        learner_memory_bytes=learner_bytes,
+        learner_eval_memory_bytes=learner_bytes + setup.model_bytes,
         syncer_memory_bytes=min_memory_bytes + state_bytes,
         syncer_min_memory_bytes=min_memory_bytes,
         syncer_disk_bytes=2 * setup.model_bytes + 4 * state_bytes + older_bytes + log_bytes,

@@ -12,6 +12,7 @@ from decoupled_diloco.adapters.batches import count_tokens
 from decoupled_diloco.adapters.lightning import DilocoCallback
 from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
+from decoupled_diloco.learner.model import temporary_copy
 from facts import raises_with
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -258,9 +259,11 @@ def test_skipped_batches_are_not_counted(
     assert (goodbye.local_steps, goodbye.tokens) == (4, 4 * ROWS * 9)
 
 
+@pytest.mark.parametrize("min_file_bytes", [temporary_copy.MIN_FILE_BYTES, 1], ids=["in memory", "in a file"])
 def test_evaluations_and_checkpoints_are_of_the_global_weights(
-    broker: str, syncer: ManualSyncer, tmp_path: Path
+    broker: str, syncer: ManualSyncer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, min_file_bytes: int
 ) -> None:
+    monkeypatch.setattr(temporary_copy, "MIN_FILE_BYTES", min_file_bytes)
     module = Module()
     first = module.net[1].bias[0].item()
     saves = ModelCheckpoint(tmp_path, filename="saved", every_n_train_steps=2)

@@ -37,6 +37,12 @@ def test_the_example_of_the_page_is_what_the_command_prints(capsys: pytest.Captu
     assert indent(capsys.readouterr().out, "    ") in page
 
 
+def test_a_learner_needs_6_bytes_per_parameter_and_10_in_a_long_evaluation() -> None:
+    plan = planned()
+    assert plan.learner_memory_bytes == pytest.approx(6 * PARAMETERS, rel=0.001)
+    assert plan.learner_eval_memory_bytes == pytest.approx(10 * PARAMETERS, rel=0.001)
+
+
 def test_link_rates_agree_with_simulate_bandwidth(capsys: pytest.CaptureFixture[str]) -> None:
     options = "--params 1e9 --step-seconds 2 --sync-every 12 --codec-down bf16 --json"
     assert lab.run_command(f"simulate bandwidth {options} --utilization 0.99999".split()) == 0
