@@ -1,6 +1,6 @@
 """Measures a learner's extra host memory in each phase of a run, in bytes per parameter. Needs Linux.
 
-    diloco up --learners 2 --steps 72 -- python lab/benchmarks/scripts/learner_memory.py
+    diloco up --learners 2 --steps 110 --sync-every 24 -- python lab/benchmarks/scripts/learner_memory.py
 
 The steps only add noise and sleep, so the script itself holds little more than the weights. It reports the peak of
 anonymous and shared memory above that before join(). Cached files do not count, because the kernel can evict them.
@@ -49,7 +49,7 @@ class PeakWatch:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--layers", type=int, default=48, help="each has 4.2 M parameters")
-    parser.add_argument("--eval-seconds", type=float, default=4.0, help="how long the first learner evaluates")
+    parser.add_argument("--eval-seconds", type=float, default=60.0, help="how long the first learner evaluates")
     options = parser.parse_args()
 
     torch.set_num_threads(1)
