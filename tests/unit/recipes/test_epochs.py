@@ -43,7 +43,9 @@ def add(run: Run, rows: int, epochs: float = 1.0, data: str = "a", at: float = 0
 
     def script(me: Learner) -> None:
         stream = BatchStream(task, 0, "a", 1)
-        train(me.session, task, me.model, [], stream, examples=examples, saved=SavedState(), stop=threading.Event())
+        optimizers = [torch.optim.SGD(me.model.parameters())]  # on a busy machine, the loop logs its rate
+        stop = threading.Event()
+        train(me.session, task, me.model, optimizers, stream, examples=examples, saved=SavedState(), stop=stop)
 
     task = Recording(TASK)
     length = script_length(None, shared_data=True, **declared_length(RunSettings(epochs=epochs), task, examples))

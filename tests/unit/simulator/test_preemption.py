@@ -36,7 +36,7 @@ class RecordingPath(NetworkPath):
 
 def cluster(machines: str, steps: int, drops: int = 0) -> tuple[VirtualRun, RecordingPath]:
     plan = ClusterPlan(learners=3, step_seconds=0.2, machines=machines)
-    virtual = in_cluster(counting_run(RunSettings(steps=steps), 10**6, 1000), plan, FailureModel())
+    virtual = in_cluster(counting_run(RunSettings(steps=steps, fragments=24), 10**6, 1000), plan, FailureModel())
     virtual.path = path = RecordingPath(machines=virtual.path.machines, drops=drops)
     return virtual, path
 
