@@ -10,6 +10,9 @@ from .model.local_model import LocalModel
 from .state.counters import Counters, Counts
 from .state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment, UnmergedWork
 
+FEW_ARRIVALS = 4
+"""This many fragments can arrive in one step of ordinary training, even if the model has no more."""
+
 
 class ModelExchange:
     """Writes the fragments that the syncer publishes into the local model, and copies local fragments for upload.
@@ -51,10 +54,12 @@ class ModelExchange:
         """Write received fragments into the model, as --adopt specifies. With `reset`, discard all local progress.
 
         A learner that `is_waiting` has no step to overlap the writes with, so its device holds only one at a time.
+        The same applies if most of the model arrives at once, as after a long evaluation.
         """
+        is_backlog = len(arrivals) > max(FEW_ARRIVALS, self.plan.P / 2)
         for arrival in arrivals:
-            if is_waiting:
-                synchronize(self.local_model.devices)
+            if is_waiting or is_backlog:
+                self.local_model.wait_for_writes()
             kept_since = self._write(arrival, may_keep_progress=not reset)
             self.anchors[arrival.fragment] = arrival.public
             self.counters.adopted(arrival.fragment, arrival.public.version, kept_since)
@@ -65,6 +70,7 @@ class ModelExchange:
     def load_final(self, final: Sequence[PublicFragment]) -> None:
         """Overwrite the local model with the run's final weights."""
         for fragment, public in zip(self.plan.fragments, final, strict=True):
+            self.local_model.wait_for_writes()
             self.local_model.overwrite(fragment, public.vector)
         self.anchors = list(final)
 
@@ -76,7 +82,8 @@ class ModelExchange:
         """Copy and queue for upload each requested fragment that is ready. Return the requests that were answered.
 
         A run ends by calling all fragments at once, and their copies would take as much memory as the model. So only
-        `room` final calls are answered, or all if it is None. The rest wait for the encoder, but never for the link.
+        `room` final calls are answered, or all if it is None. The rest are answered once the network thread has taken
+        the previous copy.
         """
         ready = [call for call in calls if self.counters.may_answer(call, is_idle=is_idle)]
         # A round waits only briefly after its first delta, so all learners must answer in the same order.

@@ -823,8 +823,8 @@ class Session:
         """Temporarily load the latest global weights into the model, for example to evaluate them.
 
         The local weights are restored exactly on exit, from a copy of the trainable parameters. A large copy is kept in
-        a temporary file if a disk has room, and otherwise in host memory (see docs/train/gpus.md). Time inside the
-        block counts as neither training nor waiting.
+        a temporary file if a disk has room, and otherwise in host memory (see docs/train/gpus.md). With a
+        `public_device`, it is kept there. Time inside the block counts as neither training nor waiting.
 
         Yields:
             The version of each fragment.

@@ -279,13 +279,14 @@ def download(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> Events:
     return tuple(events)
 
 
-def upload(sources: Sequence[Tensor], like: Sequence[Tensor]) -> list[Tensor]:
+def upload(sources: Sequence[Tensor], like: Sequence[Tensor]) -> tuple[list[Tensor], Events]:
     """Copy host tensors to the devices of `like`. The transfer overlaps the work that is already queued there.
 
     Returns:
-        The copies, which work queued from now on can read. `sources` must not change until that work has begun.
+        The copies, which work queued from now on can read, and the events after which `sources` may be overwritten.
     """
     copies = list(sources)
+    events: list[torch.Event] = []
     for device, indices in _by_device(like).items():
         if not is_asynchronous(device):
             for index in indices:
@@ -295,10 +296,11 @@ def upload(sources: Sequence[Tensor], like: Sequence[Tensor]) -> list[Tensor]:
         with _use_stream(stream):
             for index in indices:
                 copies[index] = sources[index].to(device, non_blocking=True)
-        torch.accelerator.current_stream(device).wait_event(stream.record_event())
+        events.append(stream.record_event())
+        torch.accelerator.current_stream(device).wait_event(events[-1])
         for index in indices:
             mark_in_use(copies[index])
-    return copies
+    return copies, tuple(events)
 
 
 def _by_device(tensors: Sequence[Tensor]) -> dict[torch.device, list[int]]:

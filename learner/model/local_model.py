@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, wraps
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -21,6 +21,7 @@ from ...common.tensors.device import (
     is_asynchronous,
     mark_in_use,
     record_events,
+    synchronize,
     upload,
     wait_for,
 )
@@ -155,32 +156,35 @@ class LocalModel:
     # --- into the model ----------------------------------------------------------------------------------------------
     def overwrite(self, fragment: Fragment, public: Tensor) -> None:
         """Replace the fragment's local weights with `public`, as in the paper. `public` must not change afterwards."""
-        with self._incoming(fragment, public) as values:
-            self._write(fragment, values)
+        self._write(fragment, self._incoming(fragment, public))
 
     def rebase(self, fragment: Fragment, public: Tensor, captured: Tensor) -> None:
         """Set the fragment to `public + (current - captured)`: the merged weights plus the training since upload."""
         sources = self.sources(fragment)
-        with self._incoming(fragment, public) as news:
-            olds = upload(views(fragment, captured), sources)  # nothing overwrites a capture
-            self._write(
-                fragment, [(now.float() - old).add_(new) for now, old, new in zip(sources, olds, news, strict=True)]
-            )
+        news = self._incoming(fragment, public)
+        olds, _ = upload(views(fragment, captured), sources)  # nothing overwrites a capture
+        self._write(
+            fragment, [(now.float() - old).add_(new) for now, old, new in zip(sources, olds, news, strict=True)]
+        )
 
-    @contextmanager
-    def _incoming(self, fragment: Fragment, public: Tensor) -> Iterator[list[Tensor]]:
-        """Yield the tensors of a public vector, each on the device of the model's tensor."""
+    def wait_for_writes(self) -> None:
+        """Block until the device has written all earlier fragments. Call this between the fragments of a whole model.
+
+        Transfers have their own stream. They could otherwise run ahead of the writes, and pile up on the device.
+        """
+        synchronize(self.devices)
+
+    def _incoming(self, fragment: Fragment, public: Tensor) -> list[Tensor]:
+        """Return the tensors of a public vector, each on the device of the model's tensor."""
         if self.devices == {public.device}:
             mark_in_use(public)  # it belongs to the network thread's stream
-            yield views(fragment, public)
-        elif not self.is_pinned:
-            yield upload(views(fragment, public), self.sources(fragment))
-        else:
-            buffer = self._staging_buffer()  # only a copy from pinned memory is asynchronous
-            yield upload(views(fragment, buffer[: len(public)].copy_(public)), self.sources(fragment))
-            # The buffer stays busy until the model is written. Otherwise the transfers could run ahead of the writes,
-            # and a whole model could pile up on the device.
-            self._staging.append((buffer, record_events(self.devices)))
+            return views(fragment, public)
+        if not self.is_pinned:
+            return upload(views(fragment, public), self.sources(fragment))[0]
+        buffer = self._staging_buffer()  # only a copy from pinned memory is asynchronous
+        tensors, events = upload(views(fragment, buffer[: len(public)].copy_(public)), self.sources(fragment))
+        self._staging.append((buffer, events))
+        return tensors
 
     @outside_inference_mode
     def _staging_buffer(self) -> Tensor:
@@ -253,7 +257,10 @@ class LocalModel:
     @torch.no_grad()
     def keep_parameters(self, *, masters: bool = False) -> list[Tensor]:
         """Return copies of the trainable parameters (or their `masters`) and averaged buffers, for `put_back`."""
-        return temporary_copies(self._merged_tensors(masters))
+        tensors = self._merged_tensors(masters)
+        if self.public_device.type != "cpu":  # the script has chosen speed over device memory
+            return [tensor.to(self.public_device, copy=True) for tensor in tensors]
+        return temporary_copies(tensors)
 
     @outside_inference_mode
     @torch.no_grad()
@@ -274,9 +281,10 @@ class LocalModel:
         """Write all public fragments into the parameters or, with `masters`, into their f32 master weights."""
         with self._writable():
             for fragment, vector in zip(self.plan.fragments, vectors, strict=True):
-                with self._incoming(fragment, vector) as tensors:
-                    for span, entry, view in zip(fragment.spans, self.entries(fragment), tensors, strict=True):
-                        rows_of(span, own_part(entry.source if masters else entry.tensor)).copy_(view)
+                self.wait_for_writes()
+                tensors = self._incoming(fragment, vector)
+                for span, entry, view in zip(fragment.spans, self.entries(fragment), tensors, strict=True):
+                    rows_of(span, own_part(entry.source if masters else entry.tensor)).copy_(view)
 
     def save(self, path: Path, metadata: Mapping[str, str], group: distributed.ProcessGroup | None = None) -> None:
         """Save all tensors except the base model as one safetensors file. Aliases of tied tensors go into the metadata.

@@ -54,12 +54,14 @@ def _spill(tensors: Sequence[Tensor]) -> list[Tensor]:
     total_bytes = sum(tensor.nbytes for tensor in tensors)
     if total_bytes < MIN_FILE_BYTES:
         return []
+    # The ranks of a machine all check the free space before any of them has written.
+    needed_bytes = int(os.environ.get("LOCAL_WORLD_SIZE") or 1) * total_bytes / MAX_DISK_SHARE
     for directory in _directories():
         with suppress(OSError):  # the folder is read-only, or its disk has filled up meanwhile
-            has_room = total_bytes <= MAX_DISK_SHARE * shutil.disk_usage(nearest_existing(directory)).free
+            has_room = needed_bytes <= shutil.disk_usage(nearest_existing(directory)).free
             if has_room and not is_memory_backed(directory):
                 return _write_and_map(tensors, directory)
-    _warn_once(total_bytes)
+    _warn_once(size(total_bytes), size(round(needed_bytes)))
     return []
 
 
@@ -86,9 +88,9 @@ def _write_and_map(tensors: Sequence[Tensor], directory: Path) -> list[Tensor]:
 
 
 @cache
-def _warn_once(total_bytes: int) -> None:
+def _warn_once(copy_size: str, needed_size: str) -> None:
     message = (
-        f"a temporary copy of the model takes {size(total_bytes)} of memory; to keep it in a file instead, set TMPDIR "
-        f"to a folder on a disk with {size(round(total_bytes / MAX_DISK_SHARE))} free"
+        f"a temporary copy of the model takes {copy_size} of memory; to keep it in a file instead, set TMPDIR "
+        f"to a folder on a disk with {needed_size} free"
     )
     log.warning("copy_in_memory", message=message)

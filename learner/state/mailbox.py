@@ -165,7 +165,10 @@ class Mailbox:
     """
 
     def __init__(self, queued_captures: int = 1) -> None:
-        """At the end of a run, up to `queued_captures` fragment copies wait while the network thread encodes others."""
+        """At the end of a run, up to `queued_captures` fragment copies wait while the network thread encodes others.
+
+        Only the simulator and the replay, which have no such thread, raise that limit.
+        """
         self._changed = threading.Condition()
         self._queued_captures = queued_captures
         self._captures_taken = threading.Event()

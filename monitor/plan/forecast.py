@@ -423,7 +423,7 @@ class _Prediction:
         if slower := setup.slower_than_syncer():
             names = first_names([learner.name for learner in slower])
             return (
-                f"the syncer needs {options}, and the link of {names} an even longer interval; to merge more often, "
+                f"both the syncer and the link of {names} need a longer --sync-every; to merge more often, "
                 f"{remedy} and faster links"
             )
         return f"the syncer is the bottleneck, and needs {options}; to merge more often, {remedy}"

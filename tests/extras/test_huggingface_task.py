@@ -196,7 +196,7 @@ def test_a_plan_counts_the_trainable_parameters(folder: Path, lora: int, capsys:
     assert run_command(["plan", *options]) == 0
     planned = json.loads(capsys.readouterr().out)
     sizes = [p.numel() for p in task(folder, "gpt2", lora=lora).model(0).parameters() if p.requires_grad]
-    assert (planned["parameters"], planned["fragments"]) == (sum(sizes), min(24, len(sizes)))
+    assert (planned["parameters"], planned["fragments"]) == (sum(sizes), min(4, len(sizes)))
 
 
 @pytest.mark.parametrize("lora", [0, 2])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -63,6 +64,14 @@ def test_a_copy_leaves_room_on_the_disk(tmp_path: Path, monkeypatch: pytest.Monk
     copies = temporary_copies([torch.ones(1000)])
     assert not maps_a_file_in(tmp_path)
     assert_equal(copies, [torch.ones(1000)])
+
+
+def test_a_copy_leaves_room_for_the_other_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tensor = torch.ones(1000)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", str(shutil.disk_usage(tmp_path).free // tensor.nbytes))
+    copies = temporary_copies([tensor])
+    assert not maps_a_file_in(tmp_path)
+    assert_equal(copies, [tensor])
 
 
 def test_a_disk_that_fills_up_during_the_write_leaves_the_copy_in_memory(tmp_path: Path) -> None:
