@@ -215,6 +215,9 @@ class LearnerCore:
             self._downlink.note_caught_up()
 
     def _on_control_heartbeat(self, heartbeat: SyncerHeartbeat, now: float) -> None:
+        was_seeding = self._contact.heartbeat is not None and not self._contact.heartbeat.versions
+        if was_seeding and heartbeat.versions:
+            self.join_request.make_due()  # the run has its starting weights, so it can admit learners now
         self._contact.receive(heartbeat, now)
         self.mailbox.post_heartbeat(heartbeat, now, is_pacer=heartbeat.pacer == self.me.who)
         self.mailbox.post_assignment(Assignment.of(heartbeat, self.me.who))

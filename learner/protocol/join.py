@@ -143,6 +143,10 @@ class JoinRequest:
     def end_comparison(self) -> None:
         self._own_parts = None
 
+    def make_due(self) -> None:
+        """Send the next join request without the usual pause."""
+        self._due = 0.0
+
     def hello(self, now: float) -> Iterator[Hello]:
         """Yield a join request if one is due. They are less frequent while the starting weights are being uploaded."""
         if now >= self._due:

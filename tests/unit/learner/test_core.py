@@ -138,6 +138,16 @@ def joined() -> Talk:
     return talk
 
 
+def test_a_waiting_learner_asks_again_as_soon_as_the_run_has_a_model() -> None:
+    talk = Talk()
+    for plane in Plane:
+        talk.core.receive(heartbeat(versions=()), plane, 100.0)
+    assert talk.kinds(100.0) == [Hello]
+    for now, versions, expected in ((100.1, (), []), (100.2, (0,), [Hello]), (100.3, (0,), [])):
+        talk.hear(heartbeat(versions=versions), now)
+        assert talk.kinds(now) == expected
+
+
 def test_a_pause_during_the_download_does_not_fail_the_join() -> None:
     talk = Talk()
     for plane in Plane:
