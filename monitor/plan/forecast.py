@@ -215,6 +215,7 @@ class _Setup:
             fragments=self._adaptive_fragments,
             current=self.adaptive.initial_sync_every,
             syncer_steps=self.sync_every_for_syncer(),
+            step_seconds=self.step_seconds,
         )
 
     def cost_of(self, learner: _Learner, fragments: int) -> LearnerCost:

@@ -32,6 +32,10 @@ REBASED_VALUE = 0.5
 flight. The step is kept, but merged a cycle later. For equal learners, the best interval is then three times the delay
 from a request for deltas until they adopt the merge.
 """
+MIN_CYCLE_SECONDS = 0.75
+"""A short run lowers the usual sync interval only as far as cycles of this duration. Even a tiny fragment costs the hub
+and the learners about 30 ms of CPU time per merge, which a run with steps of a few milliseconds cannot afford.
+"""
 SEARCH_FACTOR = 1.05
 NOTABLE_GAIN = 0.25
 """The message that explains the sync interval names a learner only if the interval raises the merged share of its work
@@ -105,7 +109,13 @@ class Choice(NamedTuple):
 
 
 def choose_sync_every(
-    learners: Sequence[LearnerCost], settings: RunSettings, *, fragments: int, current: int, syncer_steps: float = 0.0
+    learners: Sequence[LearnerCost],
+    settings: RunSettings,
+    *,
+    fragments: int,
+    current: int,
+    syncer_steps: float = 0.0,
+    step_seconds: float = math.inf,
 ) -> Choice:
     """Choose the sync interval H that maximizes the learners' merged work, discounted by `STALENESS`.
 
@@ -118,6 +128,7 @@ def choose_sync_every(
         fragments: The run's P.
         current: The run's H, which is kept unless another is clearly better.
         syncer_steps: The shortest interval that the syncer can sustain.
+        step_seconds: The duration of a global step, if it is known.
 
     Returns:
         The choice. It exceeds the run's length only if the syncer, or the links that every round waits for, require
@@ -131,6 +142,8 @@ def choose_sync_every(
     is_short_job = settings.shares_epochs and settings.sync_every == ADAPTIVE and settings.steps <= SHORT_JOB_STEPS
     is_alone = len(learners) == 1 and not is_short_job
     wanted = USUAL_SYNC_EVERY if is_alone else settings.min_sync_every
+    if settings.sync_every == ADAPTIVE:
+        wanted = max(wanted, math.ceil(min(USUAL_SYNC_EVERY, MIN_CYCLE_SECONDS / step_seconds)))
     shortest = math.ceil(min(MAX_SYNC_EVERY, max(wanted, syncer_steps)))
     # Rounds wait for these learners, so they could not keep to a shorter interval.
     candidates = [math.ceil(min(MAX_SYNC_EVERY, max(shortest, covering(needs, weights, settings.quorum))))]
@@ -283,6 +296,7 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
         fragments=P,
         current=rounds.clock.schedule.H,
         syncer_steps=syncer_steps(P, merge_seconds, log_seconds, step),
+        step_seconds=step,
     )
     return choice._replace(sync_every=min(choice.sync_every, max(settings.steps, USUAL_SYNC_EVERY)))
 
