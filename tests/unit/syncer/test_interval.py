@@ -41,6 +41,19 @@ def test_the_default_never_uses_more_traffic_than_its_run_length_calls_for() -> 
 
 
 @pytest.mark.parametrize(
+    ("sync_every", "step_seconds", "expected"),
+    [(ADAPTIVE, 0.2, 4), (ADAPTIVE, 0.05, 15), (ADAPTIVE, 0.001, 24), (SHORTEST, 0.001, 3)],
+)
+def test_fast_steps_limit_how_far_a_short_run_lowers_the_default_interval(
+    sync_every: int, step_seconds: float, expected: int
+) -> None:
+    learners = [LearnerCost(name="a"), LearnerCost(name="b")]
+    settings = RunSettings(steps=100, sync_every=sync_every)
+    choice = choose_sync_every(learners, settings, fragments=4, current=1, step_seconds=step_seconds)
+    assert choice.sync_every == expected
+
+
+@pytest.mark.parametrize(
     ("cost", "expected"), [({"upload": 80}, 100), ({"download": 80}, 160), ({"latency": 2}, 18)], ids=str
 )
 def test_equal_links_get_the_interval_that_they_need(cost: dict[str, float], expected: int) -> None:
