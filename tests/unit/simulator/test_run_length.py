@@ -49,6 +49,7 @@ def test_epochs_over_shared_data_are_divided(
 ) -> None:
     # The lag of the progress depends on when heartbeats are sent, and announcing a new interval would shift them.
     monkeypatch.setattr("decoupled_diloco.common.config.FAST_LINK_SYNC_EVERY", 12)
+    monkeypatch.setattr("decoupled_diloco.syncer.rounds.interval.MIN_CYCLE_SECONDS", 0)
     run, length = Run(tape=tmp_path, compensation="off", **options), script_length(None, 2, 80, shared_data=shared)
     for at, name in enumerate("abcd"):
         run.add(name, length, lambda me: me.train(0.05, pause=1.0), at)
