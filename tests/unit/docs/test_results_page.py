@@ -78,6 +78,15 @@ def test_the_fine_tuning_results_are_quoted_as_measured() -> None:
             assert "| {method}, seed {seed} | {seconds} s | {loss:.3f} | {unrelated_loss:.3f}".format(**row) in PAGES[0]
 
 
+def test_the_fine_tuning_controls_are_quoted_as_measured() -> None:
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    lines = (DOCS / "results" / "fine-tuning.jsonl").read_text(encoding="utf-8").splitlines()
+    rows = {row["method"]: row for row in map(json.loads, lines)}
+    for row in (rows["half-1"], rows["half-2"], rows["averaged"]):
+        assert f" {row['loss']:.3f} " in readme
+        assert "| {method}, seed {seed} | | {loss:.3f} | {unrelated_loss:.3f}".format(**row) in PAGES[0]
+
+
 def test_the_planning_guide_quotes_the_results_of_the_wan_suite() -> None:
     page = (DOCS / "operate" / "plan.md").read_text(encoding="utf-8")
     quoted = re.findall(r"\| [+-][\d.]+% \| \S+ to \S+ \|", page)
