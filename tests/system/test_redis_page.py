@@ -223,5 +223,7 @@ def test_the_stand_in_prints_what_redis_cli_prints(shown: Any, tmp_path: Path) -
         pytest.skip("this machine has no redis-cli to compare the stand-in with")
     port = shown.connection_pool.connection_kwargs["port"]
     environment = with_stand_in(tmp_path / "tools", f"redis://127.0.0.1:{port}/0")
-    for command in (*QUESTIONS.values(), "redis-cli -p $PORT XRANGE dd:nowhere:events - +"):
+    now = str(int(time.time()))  # both programs must get the same arguments, however long the first one takes
+    for question in (*QUESTIONS.values(), "redis-cli -p $PORT XRANGE dd:nowhere:events - +"):
+        command = question.replace("$(date +%s)", now)
         assert typed(command, environment) == typed(command.replace("redis-cli", f"'{real}'"), environment), command
