@@ -364,9 +364,8 @@ class _Prediction:
         H = self.H
         others = list(self._problems_of_capacity())
         if setup.has_few_cycles(H):
-            # Those problems mention the option only to ask for a longer interval.
-            may_lower = not any("--sync-every" in problem for problem in others)
-            alternative = self._how_to_merge_more_often(may_lower=may_lower)
+            # A shorter interval means more traffic, which would make the other problems worse.
+            alternative = self._how_to_merge_more_often(may_lower=not others)
             yield (
                 f"--steps {setup.settings.steps} allows fewer than {MIN_CYCLES} cycles at --sync-every {H}, "
                 f"so the machines rarely share their progress; plan a longer run{alternative}"
