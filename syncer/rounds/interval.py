@@ -33,8 +33,9 @@ flight. The step is kept, but merged a cycle later. For equal learners, the best
 from a request for deltas until they adopt the merge.
 """
 MIN_CYCLE_SECONDS = 0.75
-"""A short run lowers the usual sync interval only as far as cycles of this duration. Even a tiny fragment costs the hub
-and the learners about 30 ms of CPU time per merge, which a run with steps of a few milliseconds cannot afford.
+"""The default sync interval of a short run lasts at least this long, unless that takes more than USUAL_SYNC_EVERY steps
+or leaves fewer than MIN_CYCLES cycles. Even a tiny fragment costs the hub and the learners about 30 ms of CPU time per
+merge, which a run with steps of a few milliseconds cannot afford.
 """
 SEARCH_FACTOR = 1.05
 NOTABLE_GAIN = 0.25
@@ -143,7 +144,9 @@ def choose_sync_every(
     is_alone = len(learners) == 1 and not is_short_job
     wanted = USUAL_SYNC_EVERY if is_alone else settings.min_sync_every
     if settings.sync_every == ADAPTIVE:
-        wanted = max(wanted, math.ceil(min(USUAL_SYNC_EVERY, MIN_CYCLE_SECONDS / step_seconds)))
+        for_low_overhead = math.ceil(min(USUAL_SYNC_EVERY, MIN_CYCLE_SECONDS / step_seconds))
+        for_enough_cycles = (settings.steps - settings.start_step) // MIN_CYCLES
+        wanted = max(wanted, min(for_low_overhead, for_enough_cycles))
     shortest = math.ceil(min(MAX_SYNC_EVERY, max(wanted, syncer_steps)))
     # Rounds wait for these learners, so they could not keep to a shorter interval.
     candidates = [math.ceil(min(MAX_SYNC_EVERY, max(shortest, covering(needs, weights, settings.quorum))))]
@@ -182,7 +185,7 @@ def choose_sync_every(
     elif is_alone:
         otherwise = "the default for one learner"
     elif settings.sync_every == ADAPTIVE:
-        otherwise = "the default for a run of this length"
+        otherwise = "the default for a run of this length and speed"
     else:
         otherwise = "the links are fast"
     reason = _reason(shares_at(shortest), served, otherwise)

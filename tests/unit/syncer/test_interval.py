@@ -41,14 +41,20 @@ def test_the_default_never_uses_more_traffic_than_its_run_length_calls_for() -> 
 
 
 @pytest.mark.parametrize(
-    ("sync_every", "step_seconds", "expected"),
-    [(ADAPTIVE, 0.2, 4), (ADAPTIVE, 0.05, 15), (ADAPTIVE, 0.001, 24), (SHORTEST, 0.001, 3)],
+    ("sync_every", "steps", "step_seconds", "expected"),
+    [
+        (ADAPTIVE, 100, 0.2, 4),
+        (ADAPTIVE, 300, 0.05, 15),
+        (ADAPTIVE, 300, 0.001, 24),
+        (ADAPTIVE, 60, 0.001, 6),  # ten cycles
+        (SHORTEST, 300, 0.001, 3),
+    ],
 )
 def test_fast_steps_limit_how_far_a_short_run_lowers_the_default_interval(
-    sync_every: int, step_seconds: float, expected: int
+    sync_every: int, steps: int, step_seconds: float, expected: int
 ) -> None:
     learners = [LearnerCost(name="a"), LearnerCost(name="b")]
-    settings = RunSettings(steps=100, sync_every=sync_every)
+    settings = RunSettings(steps=steps, sync_every=sync_every)
     choice = choose_sync_every(learners, settings, fragments=4, current=1, step_seconds=step_seconds)
     assert choice.sync_every == expected
 
