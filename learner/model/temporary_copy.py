@@ -6,6 +6,7 @@ file while memory is free, and evicts it otherwise.
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import tempfile
@@ -29,9 +30,9 @@ log = get_logger("learner")
 
 MIN_FILE_BYTES = 64 * 10**6
 """Smaller copies stay in memory, where they take far less than PyTorch itself."""
-MAX_DISK_SHARE = 1 / 4
-"""A copy takes at most this share of a disk's free space, because the script may be about to save a checkpoint there.
-With Adam's state, that is three times as large."""
+RESERVED_COPIES = 3
+"""A copy leaves this multiple of its size free on the disk, because the script may be about to save a checkpoint there:
+the weights, and Adam's two moments."""
 ALIGN_BYTES = 64
 """Alignment of each tensor in the file, as in PyTorch's own allocator."""
 
@@ -54,20 +55,19 @@ def _spill(tensors: Sequence[Tensor]) -> list[Tensor]:
     total_bytes = sum(tensor.nbytes for tensor in tensors)
     if total_bytes < MIN_FILE_BYTES:
         return []
-    # The ranks of a machine all check the free space before any of them has written.
-    needed_bytes = int(os.environ.get("LOCAL_WORLD_SIZE") or 1) * total_bytes / MAX_DISK_SHARE
     for directory in _directories():
-        with suppress(OSError):  # the folder is read-only, or its disk has filled up meanwhile
-            has_room = needed_bytes <= shutil.disk_usage(nearest_existing(directory)).free
-            if has_room and not is_memory_backed(directory):
-                return _write_and_map(tensors, directory)
-    _warn_once(size(total_bytes), size(round(needed_bytes)))
+        with suppress(OSError):  # the folder is read-only, or its disk is too full
+            if not is_memory_backed(directory):
+                return _write_and_map(tensors, nearest_existing(directory))
+    _warn_once(size(total_bytes), size((1 + RESERVED_COPIES) * total_bytes))
     return []
 
 
 def _directories() -> Iterator[Path]:
     with suppress(FileNotFoundError):  # a read-only container may have no temporary folder
         yield Path(tempfile.gettempdir())
+    if os.environ.get("TMPDIR"):  # the user has chosen a folder, and the others may be on a slow network disk
+        return
     if volume := os.environ.get("DILOCO_DIRECTORY"):  # under Compose, whose /tmp is in memory
         yield Path(volume)
     yield Path()
@@ -76,8 +76,13 @@ def _directories() -> Iterator[Path]:
 def _write_and_map(tensors: Sequence[Tensor], directory: Path) -> list[Tensor]:
     padded_sizes = (tensor.nbytes + -tensor.nbytes % ALIGN_BYTES for tensor in tensors[:-1])
     offsets = list(accumulate(padded_sizes, initial=0))
-    file = SpillFile(directory, offsets[-1] + tensors[-1].nbytes)
+    file_bytes = offsets[-1] + tensors[-1].nbytes
+    file = SpillFile(directory, file_bytes)
     for tensor, offset in zip(tensors, offsets, strict=True):
+        # Check before every write, because a machine's other ranks and learners make their copies at the same time.
+        unwritten_bytes = file_bytes - offset
+        if shutil.disk_usage(directory).free < unwritten_bytes + RESERVED_COPIES * file_bytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         file.write(offset, bytes_of(tensor))
     content = bytes_of(file.map(torch.uint8))
     # Each copy gets its own storage, because torch.save() refuses views of one storage with different dtypes.

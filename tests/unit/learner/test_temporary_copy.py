@@ -26,6 +26,7 @@ def own_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(temporary_copy, "MIN_FILE_BYTES", 1000)
     monkeypatch.setattr(limits, "OWN_MOUNTS", Path("/dev/null"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.delenv("TMPDIR", raising=False)
     monkeypatch.chdir(tmp_path)
 
 
@@ -60,18 +61,20 @@ def test_a_small_copy_stays_in_memory(tmp_path: Path) -> None:
 
 
 def test_a_copy_leaves_room_on_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(temporary_copy, "MAX_DISK_SHARE", 1e-15)
+    monkeypatch.setattr(temporary_copy, "RESERVED_COPIES", 10**15)
     copies = temporary_copies([torch.ones(1000)])
     assert not maps_a_file_in(tmp_path)
     assert_equal(copies, [torch.ones(1000)])
 
 
-def test_a_copy_leaves_room_for_the_other_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    tensor = torch.ones(1000)
-    monkeypatch.setenv("LOCAL_WORLD_SIZE", str(shutil.disk_usage(tmp_path).free // tensor.nbytes))
-    copies = temporary_copies([tensor])
+def test_a_copy_gives_way_when_other_ranks_take_the_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tensors = [torch.randn(1000) for _ in range(10)]
+    usage = shutil.disk_usage(tmp_path)
+    free_bytes = iter(range(200_000, 0, -12_000))  # room for five copies at first, while three ranks write
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=next(free_bytes)))
+    copies = temporary_copies(tensors)
     assert not maps_a_file_in(tmp_path)
-    assert_equal(copies, [tensor])
+    assert_equal(copies, tensors)
 
 
 def test_a_disk_that_fills_up_during_the_write_leaves_the_copy_in_memory(tmp_path: Path) -> None:
@@ -86,7 +89,10 @@ def test_a_disk_that_fills_up_during_the_write_leaves_the_copy_in_memory(tmp_pat
     assert_equal(copies, tensors)
 
 
-def test_a_container_uses_its_volume_in_place_of_a_tmpfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_a_volume_replaces_a_tmpfs_unless_tmpdir_names_it(
+    is_chosen: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "OWN_MOUNTS", Path("/proc/self/mountinfo"))
     tmpfs = Path("/dev/shm")  # noqa: S108
     if limits.is_memory_backed(tmp_path) or not limits.is_memory_backed(tmpfs):
@@ -95,8 +101,10 @@ def test_a_container_uses_its_volume_in_place_of_a_tmpfs(tmp_path: Path, monkeyp
     volume.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(tmpfs))
     monkeypatch.setenv("DILOCO_DIRECTORY", str(volume / "run"))
+    if is_chosen:
+        monkeypatch.setenv("TMPDIR", str(tmpfs))
     copies = temporary_copies([torch.ones(1000)])
-    assert maps_a_file_in(volume)
+    assert maps_a_file_in(volume) == maps_a_file_in(tmp_path) == (not is_chosen)
     assert_equal(copies, [torch.ones(1000)])
 
 
