@@ -14,8 +14,9 @@ INSTALL := pip install --quiet --disable-pip-version-check --constraint constrai
 TESTED_TORCH := torch<2.14
 RESOLUTION ?= highest
 UPGRADE ?= --upgrade
-# Tests spend much of their time waiting, so use three workers even on two cores: one file each, slowest first.
-SHARED := -n 3 --dist loadfile --no-loadscope-reorder
+# Tests spend much of their time waiting, so use more workers than two cores have: one file each, slowest first.
+WORKERS = 3
+SHARED = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # These need about as much CPU time as the rest of `make test`, so they have their own target.
 SIMULATIONS := tests/unit/simulator tests/lab
 WITHOUT_SIMULATIONS := $(addprefix --ignore=,$(SIMULATIONS))
@@ -39,6 +40,7 @@ $(DONE): pyproject.toml lab/pyproject.toml constraints.txt
 run: setup       ## train a small language model with 2 learners on this machine
 	$(BIN)/diloco up
 
+test: WORKERS = 4
 test: setup      ## run the unit and wire tests, and a few end-to-end runs
 	$(BIN)/pytest $(SHARED) $(WITHOUT_SIMULATIONS)
 
