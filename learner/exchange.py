@@ -11,7 +11,7 @@ from .state.counters import Counters, Counts
 from .state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment, UnmergedWork
 
 FEW_ARRIVALS = 4
-"""This many fragments can arrive in one step of ordinary training, even if the model has no more."""
+"""Up to this many arrivals in one step never count as a backlog, even if they are the whole model."""
 
 
 class ModelExchange:

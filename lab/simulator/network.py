@@ -368,7 +368,7 @@ class VirtualLink:
     def __init__(self, network: VirtualNetwork, config: LearnerConfig, me: Identity) -> None:
         self.config = config
         self.me = me
-        self.mailbox = Mailbox(queued_captures=MAX_CALLS)  # encoding takes no virtual time, so no call waits for it
+        self.mailbox = Mailbox(max_queued=MAX_CALLS)  # encoding takes no virtual time, so no call waits for it
         self.may_stop = False
         self.name, self.ended_at = me.name, math.inf
         self.on_joined: Callable[[VirtualLink, Joined], object] = lambda link, joined: None  # noqa: ARG005

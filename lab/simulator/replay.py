@@ -302,7 +302,7 @@ class _ReplayedLearner:
             incarnation=int(file["incarnation"]),
             layout=context.plan.layout,
         )
-        self._mailbox = _TapedMailbox(queued_captures=MAX_CALLS)  # the tape decides which calls are answered
+        self._mailbox = _TapedMailbox(max_queued=MAX_CALLS)  # the tape decides which calls are answered
         first = file.rows[0].get("adopted", ()) if file.rows and file.rows[0].get("steps") == 0 else ()
         self._mailbox.deliver([Arrival(p, context.term, self._version(2, p, v)) for p, _, v, _ in first])
         self._me, self._trainee = me, TaskTrainee(DetachedLink(me, self._mailbox), joined, context.task)

@@ -164,13 +164,13 @@ class Mailbox:
     Private attributes are accessed under the lock.
     """
 
-    def __init__(self, queued_captures: int = 1) -> None:
-        """At the end of a run, up to `queued_captures` fragment copies wait while the network thread encodes others.
+    def __init__(self, max_queued: int = 1) -> None:
+        """At the end of a run, up to `max_queued` fragment copies wait while the network thread encodes others.
 
         Only the simulator and the replay, which have no such thread, raise that limit.
         """
         self._changed = threading.Condition()
-        self._queued_captures = queued_captures
+        self._max_queued = max_queued
         self._captures_taken = threading.Event()
         self._arrivals: dict[int, Arrival] = {}
         self._calls: tuple[Call, ...] = ()
@@ -231,7 +231,7 @@ class Mailbox:
             preempted=self.must_leave,
             run_stopped=self.run_stopped,
             is_over=is_ending or self._clock.is_probably_over or self.rows.is_exhausted,
-            capture_room=max(0, self._queued_captures - len(self._captures)),
+            capture_room=max(0, self._max_queued - len(self._captures)),
         )
 
     # --- for the network thread --------------------------------------------------------------------------------------
