@@ -23,7 +23,9 @@ def new_vector(length: int, dtype: torch.dtype = torch.float32) -> Tensor:
 
 def bytes_of(tensor: Tensor) -> memoryview:
     """Return a tensor's bytes in row-major order: a view if it is contiguous and on the host, otherwise a copy."""
-    return tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
+    # A single element is contiguous with any stride. view(-1) would keep that stride, and the view as bytes needs 1.
+    flat = tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,))
+    return flat.view(torch.uint8).numpy().data
 
 
 def views(fragment: Fragment, flat: Tensor) -> list[Tensor]:

@@ -42,6 +42,7 @@ def test_copies_in_a_file_are_exact_and_can_be_saved(tmp_path: Path) -> None:
     tensors = [
         torch.rand(3) > 0.5,
         torch.randn(20, 30).T,
+        torch.randn(1, 4)[:, 1],
         torch.empty(0, 2),
         torch.tensor(7),
         torch.randn(5).bfloat16(),
