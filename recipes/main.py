@@ -87,7 +87,8 @@ def main(
             log.warning(
                 "default_corpus_differs",
                 run=heartbeat.run,
-                message="the run started with a different dataset; it now trains on both",
+                message="this learner's text differs from the default corpus that the run started with, which depends "
+                "on the Python version; the run now trains on both",
             )
         settings = RunSettings.from_map(heartbeat.settings)
         examples = work.examples(directory) if settings.epochs else None

@@ -48,7 +48,9 @@ def require(*libraries: str) -> None:
     """Raise MissingLibrary unless these libraries are installed, in versions that are safe for untrusted files."""
     for library in libraries:
         if find_spec(library) is None:
-            raise MissingLibrary.of("a Hugging Face model", library, extra="huggingface")
+            # Also name what training needs later, so that one installation is enough.
+            needed = dict.fromkeys((library, "transformers", "peft", "datasets"))
+            raise MissingLibrary.of("a Hugging Face model", *needed, extra="huggingface")
         if (least := _SAFE_VERSIONS.get(library)) and _release(found := version(library)) < _release(least):
             raise MissingLibrary(
                 f"{library} {found} is too old to read untrusted files safely; run: pip install '{library}>={least}'"

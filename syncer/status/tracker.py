@@ -354,7 +354,7 @@ def _short_job(rounds: Rounds) -> dict[str, str]:
     if rounds.shared.job.are_too_few(most_steps):
         cause = f"each learner took at most {most_steps} steps"
     elif _cycle(rounds) < FEW_CYCLES:
-        cause = f"the learners merged their work fewer than {FEW_CYCLES} times"
+        cause = f"the whole model was merged fewer than {FEW_CYCLES} times"
     else:
         return {}
     message = f"{cause}, and a job this short can end with a higher loss than on one machine; {SHORT_JOB_ADVICE}"
