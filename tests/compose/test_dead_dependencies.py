@@ -28,6 +28,7 @@ def test_up_ends_with_an_error_that_names_who_is_dead(service: str, place: Path)
         assert project.containers("learner") == [] or not any(
             row["State"]["Running"] for row in project.containers("learner")
         )
+        assert project.wait_for_exit_codes(service) == {3}
 
 
 def test_a_run_trains_without_redis(place: Path) -> None:
@@ -42,3 +43,4 @@ def test_a_wrong_setting_ends_up_with_an_error_that_names_its_variable() -> None
         done = project.compose("up", "--no-build", check=False, seconds=240)
         assert done.returncode != 0
         assert "DILOCO_QUORUM" in done.stdout + done.stderr
+        assert project.wait_for_exit_codes("syncer") == {2}

@@ -28,16 +28,8 @@ def restart_engine() -> None:
     wait_for(lambda: not no_engine(), "the engine is back", START_SECONDS)
 
 
-def wait_for_exit_codes(project: Project, service: str = "") -> set[int]:
-    def have_exited() -> bool:
-        return not any(row["State"]["Running"] for row in project.containers(service))
-
-    wait_for(have_exited, f"{service or 'every service'} has exited", START_SECONDS)
-    return {row["State"]["ExitCode"] for row in project.containers(service)}
-
-
 def assert_stays_down_after_a_reboot(project: Project) -> None:
-    assert wait_for_exit_codes(project) == {0}
+    assert project.wait_for_exit_codes() == {0}
     before = [row["State"]["StartedAt"] for row in project.containers()]
     restart_engine()  # it starts containers before it accepts requests
     assert [row["State"]["StartedAt"] for row in project.containers()] == before
@@ -119,14 +111,14 @@ def test_early_stopping_ends_the_run_and_a_second_up_is_refused(place: Path) -> 
     with with_command(place, "python train.py", exit_when_idle_seconds="10") as project:
         first, second = re.findall(r"weights=\S+", project.compose("up", "--no-build").stdout)
         assert first == second
-        assert wait_for_exit_codes(project) == {0}
+        assert project.wait_for_exit_codes() == {0}
         results = [project.result(name) for name in ("model.safetensors", "summary.json")]
 
         for _ in range(2):
             refused = project.compose("up", "--no-build", check=False)
             assert refused.returncode != 0
             assert_mentions(refused.stdout + refused.stderr, "DILOCO_RUN", "/results/run/model.safetensors")
-            assert wait_for_exit_codes(project) == {0, 2}
+            assert project.wait_for_exit_codes() == {0, 2}
         assert project.compose("logs", "learner").stdout.count("weights=") == 2
         assert [project.result(name) for name in ("model.safetensors", "summary.json")] == results
 
@@ -138,6 +130,6 @@ def test_a_command_that_always_crashes_runs_once_for_each_up(place: Path) -> Non
     with with_command(place, "sh -c 'echo start >> starts; exit 42'", learners="1") as project:
         for attempt in (1, 2):
             project.up()
-            assert wait_for_exit_codes(project, "learner") == {42}
+            assert project.wait_for_exit_codes("learner") == {42}
             assert (place / "starts").read_text().split() == ["start"] * attempt
         assert_mentions(project.compose("logs", "--tail=1", "learner").stdout, "gave up", 42)

@@ -134,6 +134,18 @@ class Project:
         found: list[dict[str, Any]] = json.loads(run("docker", "inspect", *ids)) if ids else []
         return sorted(found, key=lambda row: str(row["Name"]))
 
+    def wait_for_exit_codes(self, service: str = "") -> set[int]:
+        """Wait until the containers have exited and Docker has stopped retrying them.
+
+        Before that, `down` can fail, because a container that exits kills its pre_stop hook.
+        """
+
+        def have_exited() -> bool:
+            return not any(row["State"]["Running"] for row in self.containers(service))
+
+        wait_for(have_exited, f"{service or 'every service'} has exited", START_SECONDS)
+        return {row["State"]["ExitCode"] for row in self.containers(service)}
+
     def restarts(self, service: str) -> int:
         """Return how often the service's processes have been restarted inside their containers."""
         return self.compose("logs", service).stdout.count("; restarting in ")
