@@ -116,7 +116,7 @@ AdoptName = Literal["overwrite", "rebase", "hybrid"]
 HYBRID_STEPS = 4
 """With --adopt hybrid, a learner keeps up to this many steps taken since its delta, on top of the merged fragment. With
 more, all are overwritten. Keeping them lowered the loss after one step, and raised it after 16."""
-Compensation = Literal["auto", "batch", "passes", "off"]
+Compensation = Literal["auto", "passes", "off"]
 InnerOptimizerName = Literal["adamw", "muon"]
 PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
 ALL_LEARNERS = -1
@@ -317,7 +317,8 @@ class RunSettings(Settings):
     flatten_gain: float = setting(2.2, at_least=0, at_most=10)
     """When several deltas are merged, the singular values of each hidden weight matrix's update are raised to this
     multiple of their RMS, and LoRA updates are lengthened. The value is for four learners; it is scaled by 0.76 for
-    two, and by 1.32 for eight or more, and it falls if deltas cover over 96 steps. 0 = no flattening."""
+    two, and by 1.32 for eight or more, and it falls if deltas cover over 96 steps. A matrix's update is then scaled
+    back, as far as to its former norm, unless it continues in the direction of the previous one. 0 = no flattening."""
     outer_optimizer: str = "nesterov"
     """Outer optimizer: nesterov, or one that was added to syncer/model/outer_optimizer.py."""
     outer_lr: float = setting(1.0, above=0, at_most=100)
@@ -330,10 +331,10 @@ class RunSettings(Settings):
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
     overwrite."""
     compensation: Compensation = "auto"
-    """How learners that share a job reach the model of one machine. passes: divide the steps, hold the peak learning
-    rate for longer, and train extra passes, most of all in a short job. batch: the same, but first divide the gradient
-    accumulation. auto: batch for a job of up to 500 steps, and passes for a longer one. off: keep the script's batch,
-    passes and schedule."""
+    """How learners that share a job make up for their smaller part of it. passes: divide the steps, hold the peak
+    learning rate for longer, and train extra passes, most of all in a short job. auto: the same, but first divide the
+    gradient accumulation, which needs neither but causes more traffic. off: keep the script's batch, passes and
+    schedule."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""

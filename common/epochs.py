@@ -4,7 +4,7 @@ The rows of all epochs are numbered consecutively. With 1,000 rows, *position* 2
 order of the third epoch. The syncer assigns ranges of positions to the learners (syncer/rounds/shared_epochs.py), which
 report the ranges that they have trained on (learner/state/row_queue.py).
 
-Each of M learners trains on 1 / M of the rows, in smaller steps or in fewer. A short job divides its gradient
+Each of M learners trains on 1 / M of the rows, in smaller steps or in fewer. They divide the gradient
 accumulation first, which keeps the script's global batch and schedule. The factor that is left is the *step divisor*,
 for which extra passes and a later decay (learner/lr_scaling.py) compensate. For example, eight learners divide an
 accumulation of 2 by two, and have a step divisor of four. If that leaves too few steps, they make more passes.
@@ -34,10 +34,9 @@ EPOCH_FACTOR_EXPONENT = 2 / 3
 none are added, because holding the peak learning rate is enough. The exponent is below 1, so that every added learner
 still shortens the run."""
 MAX_LEARNERS = 8
-"""Cap on the number of learners for which --compensation adds passes or scales the learning rate."""
+"""Cap on the number of learners for which --compensation adds passes."""
 SHORT_JOB_STEPS = 500
-"""Learners divide the batch of a job with up to this many steps, and the steps of a longer one. Dividing the batch
-improved jobs of 60 to 400 steps, but harmed two of 768 steps with small batches."""
+"""A job with a length in steps keeps all of them if it has up to this many, so only its batch can be divided."""
 FLOOR_FRACTION = 2 / 3
 FLOOR_STEPS = 250
 """Each learner takes at least FLOOR_FRACTION of the script's steps, or FLOOR_STEPS if that is fewer. With half of its
@@ -78,8 +77,7 @@ class Job(NamedTuple):
     def of(cls, length: ScriptLength, compensation: Compensation) -> Job | None:
         """Return the job that learners with this script share, or None if each takes all of its steps in full."""
         is_short = length.steps <= SHORT_JOB_STEPS
-        divides_batch = compensation == "batch" or (compensation == "auto" and is_short)
-        accumulation_steps = length.accumulation_steps if divides_batch else 1
+        accumulation_steps = length.accumulation_steps if compensation == "auto" else 1
         keeps_steps = is_short and not length.in_epochs
         can_end_sooner = accumulation_steps > 1 or not keeps_steps
         is_amount_of_data = length.in_epochs or (length.share_steps and compensation != "off")

@@ -611,7 +611,7 @@ class Session:
     def accumulation_steps(self, batch_index: int = 0) -> int:
         """Return the number of micro-batches to accumulate in the current optimizer step. Divide the loss by it.
 
-        Learners that share a short job divide the `accumulation_steps` of join() by their speeds, so that together they
+        Learners that share a job divide the `accumulation_steps` of join() by their speeds, so that together they
         keep the script's batch (see docs/train/run-length.md). Otherwise, that number is returned unchanged. The result
         stays the same until the optimizer has stepped and step() has been called, and is equal on all ranks.
 

@@ -5,6 +5,9 @@ directions dominate the merged update, so a longer step would overshoot. Flatten
 other directions, by raising their singular values to a common level. This is the idea of Muon and of IsoLoCo (arXiv
 2607.03011), without their momentum. It is not part of arXiv 2604.21428.
 
+A longer step helps while a matrix keeps moving in the same direction, as it does at a low learning rate. At a tuned
+rate, RDA's step is already long enough. So the correlation of successive updates limits the length (`length_limit`).
+
 Results do not depend on the number of merge threads, since the syncer runs each torch operation on one thread. They do
 depend on the processor and its BLAS library in the last bits. Recovery is unaffected, because the log stores the
 resulting steps.
@@ -19,13 +22,19 @@ from functools import lru_cache
 
 import torch
 from torch import Tensor
+from torch.nn.functional import normalize
 
 from ...common.tensors.fragments import Fragment
 from .parallel import run_tasks
 
+Samples = tuple[Tensor, ...]
+"""A sample of the update of each hidden matrix in a fragment: f32 unit vectors, [up to SAMPLE_SIZE]."""
+
 RANK = 64
 """The number of leading directions of a matrix that are scaled one by one. The others share one factor, so the cost per
 parameter is the same at any width."""
+SAMPLE_SIZE = 4096
+"""The number of elements of each matrix's update that are kept until the next merge, to estimate their correlation."""
 RIDGE = 1e-3
 """Added to each squared singular value, relative to their mean, so that rounding errors are not amplified."""
 FLAT_SPREAD = 1.3
@@ -60,7 +69,28 @@ def gain_for(weights: Sequence[float], steps: float, reference_gain: float) -> f
     return gain * math.sqrt(LONG_DELTA_STEPS / max(steps, LONG_DELTA_STEPS))
 
 
-def flatten_update(fragment: Fragment, delta: Tensor, gain: float, pool: Executor | None = None) -> None:
+def length_limit(correlation: float) -> float:
+    """Return the most by which flattening may multiply the norm of an update.
+
+    If each update repeats the fraction r of the previous one, this update and its repeats add up to 1 + r + r^2 + ...
+    = 1 / (1 - r) times its length. A step may go that far at once. The limit corrects itself, because the learners undo
+    a step that was too long, which lowers the next correlation.
+
+    Args:
+        correlation: The cosine between this update and the previous one, both before flattening.
+
+    Examples:
+        >>> [length_limit(correlation) for correlation in (-0.5, 0.0, 0.5, 1.0)]
+        [1.0, 1.0, 2.0, inf]
+    """
+    if correlation >= 1:
+        return math.inf
+    return max(1.0, 1 / (1 - correlation))
+
+
+def flatten_update(
+    fragment: Fragment, delta: Tensor, gain: float, pool: Executor | None = None, *, previous: Samples = ()
+) -> Samples:
     """Flatten a merged outer gradient in place, according to each tensor's merge method.
 
     Args:
@@ -68,6 +98,10 @@ def flatten_update(fragment: Fragment, delta: Tensor, gain: float, pool: Executo
         delta: The merged outer gradient: f32 or f64, [fragment.length].
         gain: The level to which the singular values of each hidden matrix are raised, relative to their RMS.
         pool: Threads that may share the work.
+        previous: What this function returned for the fragment's previous merge. Without it, no length is limited.
+
+    Returns:
+        The samples of this update, taken before it was flattened.
     """
     matrices: list[Tensor] = []
     for span in fragment.spans:
@@ -80,27 +114,45 @@ def flatten_update(fragment: Fragment, delta: Tensor, gain: float, pool: Executo
         elif method == "experts":
             matrices += update.unbind()
 
+    samples = tuple(_sample(matrix) for matrix in matrices)
+
     def flatten_matrices(first: int, last: int) -> None:
-        for matrix in matrices[first:last]:
-            _flatten(matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T, gain)
+        for index in range(first, last):
+            matrix = matrices[index]
+            limit = length_limit(float(samples[index] @ previous[index])) if previous else math.inf
+            _flatten(matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T, gain, limit)
 
     run_tasks(flatten_matrices, range(len(matrices) + 1), pool)
+    return samples
 
 
-def _flatten(update: Tensor, gain: float) -> None:
+def _sample(matrix: Tensor) -> Tensor:
+    """Return a fixed selection of a matrix's elements as a unit vector, or zeros: f32, [up to SAMPLE_SIZE]."""
+    elements = matrix.take(_sample_indices(matrix.numel())).double()
+    return normalize(elements, dim=0, eps=torch.finfo(torch.float64).tiny).float()
+
+
+@lru_cache(maxsize=32)
+def _sample_indices(count: int) -> Tensor:
+    """Return fixed indices into `count` elements. They are random, since a stride might select only a few columns."""
+    if count <= SAMPLE_SIZE:
+        return torch.arange(count, device="cpu")
+    return torch.randint(count, (SAMPLE_SIZE,), generator=torch.Generator().manual_seed(0), device="cpu")
+
+
+def _flatten(update: Tensor, gain: float, limit: float) -> None:
     """Raise the singular values of `update`, [rows, columns] with rows <= columns, to `gain` times their RMS.
 
     A randomized range finder (Halko et al., arXiv 0909.4061, section 4) gives the `RANK` leading directions. The
-    remainder is scaled as a whole, so that the RMS of its singular values reaches the same level.
+    remainder is scaled as a whole, so that the RMS of its singular values reaches the same level. If that multiplies
+    the norm by more than `limit`, the result is scaled down.
     """
     largest = max(-float(update.amin()), float(update.amax()))
     if not torch.finfo(torch.float32).tiny < largest < math.inf:  # the outer step reports values that are not finite
         return
     matrix = (update / largest).float()  # so that the squares neither overflow nor underflow
     rows, columns = matrix.shape
-    # A single f32 norm of millions of elements is not accurate enough to subtract the leading directions from.
-    contiguous_dim = 1 if matrix.is_contiguous() else 0
-    mean_square = torch.linalg.vector_norm(matrix, dim=contiguous_dim).square().sum() / rows
+    mean_square = _mean_square(matrix)
 
     probes = _probes(rows)
     sketch = matrix @ (matrix.T @ probes) / mean_square
@@ -117,7 +169,17 @@ def _flatten(update: Tensor, gain: float) -> None:
     remainder_factor = _remainder_factor(squares, rows, gain)
     # Scaling the whole matrix and then correcting its leading directions avoids forming the remainder.
     correction = basis @ ((vectors * (_factors(squares, gain) - remainder_factor)) @ vectors.T).float()
-    torch.mul(matrix.addmm_(correction, leading, beta=remainder_factor), largest, out=update)
+    matrix.addmm_(correction, leading, beta=remainder_factor)
+    growth = math.sqrt(_mean_square(matrix) / mean_square)
+    torch.mul(matrix, largest * min(1.0, limit / growth), out=update)
+
+
+def _mean_square(matrix: Tensor) -> Tensor:
+    """Return the mean squared singular value of `matrix`, [rows, columns] with rows <= columns."""
+    # A single f32 norm of millions of elements is not accurate enough to subtract the leading directions from.
+    contiguous_dim = 1 if matrix.is_contiguous() else 0
+    norms: Tensor = torch.linalg.vector_norm(matrix, dim=contiguous_dim)
+    return norms.square().sum() / len(matrix)
 
 
 def _factors(squares: Tensor, gain: float) -> Tensor:

@@ -26,7 +26,7 @@ from ...common.tensors.fragments import Plan
 from . import spill
 from .aggregate import merge as merge_deltas
 from .aggregate import norm
-from .flatten import flatten_update, gain_for
+from .flatten import Samples, flatten_update, gain_for
 from .outer_optimizer import Replacement, State, make_outer_optimizer
 
 
@@ -47,6 +47,8 @@ class MergeResult:
     """The fragment's new values, as learners will decode them: f32, [fragment.length], like `residual`."""
     residual: Tensor
     optimizer_state: State
+    samples: Samples = ()
+    """Samples of the last update that was flattened, with which the next merge compares its own."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,6 +107,8 @@ class GlobalModel:
             }
             for vector, kept in zip(self.public, snapshot.optimizer_state, strict=True)
         ]
+        self._samples: list[Samples] = [()] * plan.P
+        """Each fragment's `MergeResult.samples`. They are not saved, because one merge rebuilds them."""
         self._digests = [""] * plan.P
         self._version_digests = [""] * plan.P
         """For each fragment, the cached hash of its values (`_digests`) and the hash that identifies its version
@@ -213,10 +217,12 @@ class GlobalModel:
         codec = CODECS[part.codec(self.settings.codec_down)]
         scale = 1.0 if part.is_averaged else scale
         rda = self.settings.weighting != "mean"
+        samples = self._samples[fragment]
         try:
             delta, delta_norm = merge_deltas(part, deltas, weights, scale, pool, clips=clips, rda=rda)
             if self.settings.flatten_gain and len(deltas) > 1:
-                flatten_update(part, delta, gain_for(weights, steps, self.settings.flatten_gain), pool)
+                gain = gain_for(weights, steps, self.settings.flatten_gain)
+                samples = flatten_update(part, delta, gain, pool, previous=samples)
             step = optimizer.encoded_step(
                 part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec, pool=pool
             )
@@ -233,6 +239,7 @@ class GlobalModel:
             public=spill.keep(step.public),
             residual=spill.keep(step.residual),
             optimizer_state={name: spill.keep(tensor) for name, tensor in step.state.items()},
+            samples=samples,
         )
 
     @torch.no_grad()
@@ -269,6 +276,7 @@ class GlobalModel:
             raise ValueError(f"a merge into version {merged.base_version}, but now it is {self.versions[fragment]}")
         self.residual[fragment] = merged.residual
         self.optimizer_state[fragment] = merged.optimizer_state
+        self._samples[fragment] = merged.samples
         self._publish(fragment, merged.version, merged.public, merged.digest)
 
     def keyframe(self, fragment: int) -> KeyframeContent:

@@ -34,7 +34,7 @@ def test_a_fraction_must_leave_something_to_train(fraction: Any) -> None:
 
 
 def test_many_learners_hold_the_checkpoint_s_rate_instead_of_the_peak() -> None:
-    points = [schedule_fraction(Progress(step, 100, 4, start_fraction=0.75), 0.1) for step in (75, 90, 95, 100)]
+    points = [schedule_fraction(Progress(step, 100, 4, start_fraction=0.75), 0.1) for step in (75, 85, 90, 100)]
     assert points == pytest.approx([0.75, 0.75, 0.8, 1])
 
 

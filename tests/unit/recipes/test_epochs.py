@@ -79,7 +79,7 @@ def test_epochs_that_end_with_a_short_step_are_divided_without_missed_or_extra_r
     assert 40 <= min(visits.values()) <= max(visits.values()) <= 44
 
 
-@pytest.mark.parametrize(("compensation", "batch", "rate"), [("passes", 4, 1.0), ("batch", 2, 1 - 90 / 400)])
+@pytest.mark.parametrize(("compensation", "batch", "rate"), [("passes", 4, 1.0), ("auto", 2, 1 - 90 / 400)])
 def test_the_batch_and_the_rate_follow_the_runs_compensation(compensation: str, batch: int, rate: float) -> None:
     run = Run(2, compensation=compensation)
     seen, _ = add(run, 1600), add(run, 1600)

@@ -1,4 +1,4 @@
-"""Short jobs: how learners divide the gradient accumulation, and how often they merge."""
+"""How learners divide the gradient accumulation, and the rules for short jobs."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_more_learners_than_micro_batches_compensate_for_the_rest() -> None:
     script.finish(passes=2.0)
     assert {size for sizes in script.sizes.values() for size in sizes} == {1}
     assert script.run.rounds.settings.steps == 250
-    assert script.rate_excess > 0.5
+    assert script.rate_excess == pytest.approx(0.5, abs=0.02), "the rate holds its peak for half of the run"
 
 
 @pytest.mark.parametrize("accumulations", [(3, 3), (8, 2), (4, 1), (1, 4)])
@@ -138,9 +138,9 @@ def test_a_loop_that_resumes_between_multiples_takes_whole_steps() -> None:
 
 @pytest.mark.parametrize(
     ("rows", "compensation", "passes", "size"),
-    [(1002, "auto", 1, 2), (1002, "batch", 1, 1), (400, "passes", 4 / 3, 2), (400, "off", 1, 2)],
+    [(1002, "auto", 1, 1), (1002, "passes", 1, 2), (400, "passes", 4 / 3, 2), (400, "off", 1, 2)],
 )
-def test_the_job_s_length_or_an_option_decides_whether_the_batch_is_divided(
+def test_the_batch_is_divided_at_any_length_unless_an_option_keeps_it(
     rows: int, compensation: str, passes: float, size: int
 ) -> None:
     script = Script(2, rows, compensation=compensation)
@@ -206,7 +206,9 @@ def test_the_floor_on_steps_has_limits_on_passes_and_the_plan_says_so(
         (60, 3, 2, {}, 60, 2),
         (60, 2, 4, {}, 60, 1),
         (60, 1, 2, {}, 60, 1),
-        (600, 2, 2, {}, 300, 2),
+        (600, 2, 2, {}, 600, 1),
+        (600, 2, 4, {}, 300, 1),
+        (600, 1, 2, {}, 300, 1),
         (600, 1, 2, preset("paper", 2), 600, 1),
         (60, 4, 2, {"compensation": "passes"}, 60, 4),
         (60, 4, 2, {"steps": 40}, 40, 4),
@@ -255,3 +257,16 @@ def test_a_short_run_merges_more_often_if_the_link_allows_it(
     script = Script(2, rows, path=path)
     script.run.finish(script.add("a"), script.add("b"))
     assert script.run.rounds.clock.schedule.H in intervals
+
+
+@pytest.mark.parametrize(
+    ("path", "accumulation", "advises"), [(DistantPath(), 2, True), (DistantPath(), 1, False), (None, 2, False)]
+)
+def test_a_long_interval_names_the_option_that_keeps_the_batch_whole(
+    path: NetworkPath | None, accumulation: int, *, advises: bool
+) -> None:
+    script = Script(2, 1200, path=path)
+    script.run.finish(script.add("a", accumulation), script.add("b", accumulation))
+    clock = script.run.rounds.clock
+    assert (clock.schedule.H > 24) == (path is not None)
+    assert ("--compensation passes" in clock.sync_choice) == advises

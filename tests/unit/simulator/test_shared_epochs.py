@@ -299,11 +299,11 @@ def test_the_sampler_needs_the_size_of_the_dataset() -> None:
         run.finish()
 
 
-def test_four_learners_delay_the_decay() -> None:
+def test_four_learners_delay_the_decay_only_as_much_as_two() -> None:
     script = Script(scripted_run.Run(4))
     script.run.finish(*map(script.add, "abcd"))
     for fraction, rate in script.rates["c"][60:]:
-        assert rate == pytest.approx(min(fraction / 0.1, 1, 4 * (1 - fraction) / 0.9), abs=0.04)
+        assert rate == pytest.approx(min(fraction / 0.1, 1, 2 * (1 - fraction) / 0.9), abs=0.04)
 
 
 def test_the_rate_changes_smoothly_as_learners_come_and_go() -> None:

@@ -13,7 +13,7 @@ from decoupled_diloco.common.errors import MergeFailed
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, MergeKind, Plan, TensorSpec
-from decoupled_diloco.syncer.model.flatten import RIDGE, flatten_update, gain_for
+from decoupled_diloco.syncer.model.flatten import RIDGE, Samples, flatten_update, gain_for
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from torch import Tensor
 
@@ -123,6 +123,56 @@ def test_the_gain_grows_with_the_effective_number_of_learners_and_falls_for_long
     assert gains == pytest.approx([1.67, 2.2, 2.9, 2.9], abs=0.01)
     assert gain_for([1, 1, 1e-9, 1e-9], 24, 2.2) == pytest.approx(gains[0])
     assert [gain_for([1] * 4, steps, 2.2) for steps in (1, 96, 384)] == pytest.approx([2.2, 2.2, 1.1])
+
+
+def samples_of(update: Tensor, merge: MergeKind = "hidden") -> Samples:
+    return flatten_update(plan_of(tuple(update.shape), merge).fragments[0], update.flatten().clone(), 2.0)
+
+
+def correlated_with(update: Tensor, correlation: float) -> Tensor:
+    """Return a matrix whose cosine with `update` is `correlation`."""
+    along = update / update.norm()
+    across = torch.randn(update.shape, generator=torch.Generator().manual_seed(9))
+    across -= (across * along).sum() * along
+    return correlation * along + math.sqrt(1 - correlation**2) * across / across.norm()
+
+
+@pytest.mark.parametrize(("shape", "tolerance"), [((32, 96), 1e-4), ((96, 32), 1e-4), ((128, 512), 0.05)])
+@pytest.mark.parametrize(("correlation", "growth"), [(-1, 1), (0, 1), (0.2, 1.25), (1 / 3, 1.5)])
+@pytest.mark.parametrize("scale", [1e-30, 1, 1e30])
+def test_the_correlation_with_the_previous_update_limits_the_length_but_not_the_shape(
+    shape: tuple[int, int], tolerance: float, correlation: float, growth: float, scale: float
+) -> None:
+    update, _ = with_spectrum(*shape)
+    unlimited = flattened(update)
+    expected = growth * update.norm() * unlimited / unlimited.norm()
+    previous = samples_of(scale * correlated_with(update, correlation))
+    assert distance(flattened(scale * update, previous=previous), scale * expected) < tolerance
+
+
+def test_each_expert_has_its_own_length_limit() -> None:
+    update, _ = with_spectrum(32, 32)
+    previous = samples_of(torch.stack([update, -update, 0 * update]), "experts")
+    steady, turned, woken = flattened(torch.stack([update] * 3), "experts", previous=previous)
+    assert torch.equal(steady, flattened(update))
+    assert [float(turned.norm()), float(woken.norm())] == pytest.approx([float(update.norm())] * 2, rel=1e-4)
+
+
+def test_a_merge_is_compared_with_the_last_committed_merge_of_several_deltas() -> None:
+    update, expected = with_spectrum(32, 32)
+    settings = RunSettings(codec_down="f32", flatten_gain=2.0)
+    model = GlobalModel.from_version_zero(plan_of((32, 32), "hidden"), settings, [torch.zeros(1024)], b"")
+
+    def growth(delta: Tensor, learners: int = 4, *, commits: bool = True) -> float:
+        merged = model.merge(0, [delta.flatten()] * learners, [1.0] * learners)
+        step = merged.public - model.public[0]
+        if commits:
+            model.commit(merged)
+        return float(step.norm() / delta.norm())
+
+    full = float(expected.norm() / update.norm())
+    growths = [growth(update), growth(-update, commits=False), growth(-update, 1), growth(-update), growth(-update)]
+    assert growths == pytest.approx([full, 1, 1, 1, full], rel=0.01)
 
 
 def step_of(deltas: list[Tensor], clips: tuple[float, ...] = (), **changes: Any) -> Tensor:
