@@ -1,14 +1,26 @@
-"""`diloco-lab same-job`: one machine against several learners, on jobs whose length is given in epochs."""
+"""`diloco-lab same-job` and `pretraining`: one machine against several learners that share its job."""
 
 from __future__ import annotations
 
-import json
+from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.process.stdio import echo
+
+if TYPE_CHECKING:
+    from ..experiments.same_job import Result, Trial
+
+_out_option = click.option(
+    "--out",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="compare",
+    show_default=True,
+    help="Folder for the results.",
+)
 
 
 @click.command("same-job")
@@ -22,14 +34,7 @@ from decoupled_diloco.common.process.stdio import echo
 @click.option(
     "--data", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Text for the GPT and LSTM jobs."
 )
-@click.option(
-    "--out",
-    type=click.Path(file_okay=False, path_type=Path),
-    default="compare",
-    show_default=True,
-    help="Folder for the results.",
-)
-@click.option("--unscaled", is_flag=True, help="Add a control without compensation or shared rows.")
+@_out_option
 @click.option("--half", is_flag=True, help="Add a control: one trainer that uses half of each batch.")
 def same_job(
     names: tuple[str, ...],
@@ -38,7 +43,6 @@ def same_job(
     data: Path | None,
     out: Path,
     *,
-    unscaled: bool,
     half: bool,
 ) -> None:
     """Compare the final loss of one epoch on one machine, and shared by several learners.
@@ -49,10 +53,8 @@ def same_job(
 
     Example: diloco-lab same-job minilm resnet --learners 4 --seed 2
     """
-    import torch
-
     from ..experiments.jobs import JOBS
-    from ..experiments.same_job import Trial, improvement_table, read_results, table, train
+    from ..experiments.same_job import Trial, improvement_table
 
     if unknown := set(names) - JOBS.keys():
         raise SettingError(f"there is no job named {min(unknown)}; choose from {', '.join(JOBS)}")
@@ -63,20 +65,52 @@ def same_job(
         trials.append(Trial(name, "alone", 1, seed))
         if half:
             trials.append(Trial(name, "half", 1, seed))
-        for count in learners:
-            trials.append(Trial(name, "default", count, seed))
-            if unscaled:
-                trials.append(Trial(name, "unscaled", count, seed))
+        trials += [Trial(name, "default", count, seed) for count in learners]
+    echo(improvement_table(_train_missing(trials, out / "same-job.jsonl", data)))
+
+
+@click.command()
+@click.option(
+    "--seed",
+    "seeds",
+    type=click.IntRange(0),
+    multiple=True,
+    default=(11, 12, 13),
+    show_default=True,
+    help="Repeatable.",
+)
+@_out_option
+def pretraining(seeds: tuple[int, ...], out: Path) -> None:
+    """Measure what 2, 4 and 8 learners are worth on a tuned pretraining job.
+
+    A small transformer is trained with Muon and with AdamW: alone, by several learners, and by one machine with the
+    rows of one learner. This takes about half an hour per seed on one core. Results are appended to
+    OUT/pretraining-job.jsonl, so the same command resumes after an interruption. The plot is saved beside that file.
+
+    Example: diloco-lab pretraining --seed 11
+    """
+    from ..experiments.plots import save
+    from ..experiments.pretraining import figure, table, trials
+
+    file = out / "pretraining-job.jsonl"
+    results = _train_missing(list(trials(seeds)), file)
+    echo(table(results))
+    save(figure(results), file.with_suffix(".png"))
+
+
+def _train_missing(trials: Sequence[Trial], file: Path, data: Path | None = None) -> dict[Trial, Result]:
+    """Return the results of `trials`, after training those that `file` lacks and appending them to it."""
+    import torch
+
+    from ..experiments.jobs import JOBS
+    from ..experiments.same_job import append_result, read_results, train
 
     torch.set_num_threads(1)
-    out.mkdir(parents=True, exist_ok=True)
-    file = out / "same-job.jsonl"
+    file.parent.mkdir(parents=True, exist_ok=True)
     results = read_results(file) if file.exists() else {}
     for number, trial in enumerate(trials, 1):
         if trial not in results:
             echo(f"training {number} of {len(trials)}: {trial}", err=True)
             results[trial] = train(JOBS[trial.job], trial, data)
-            with file.open("a") as lines:
-                print(json.dumps(trial._asdict() | results[trial]._asdict()), file=lines)
-    results = {trial: results[trial] for trial in trials}
-    echo(table(results.items()) if unscaled else improvement_table(results))
+            append_result(file, trial, results[trial])
+    return {trial: results[trial] for trial in trials}

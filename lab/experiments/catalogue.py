@@ -347,19 +347,32 @@ def _scavenging(name: str) -> Suite:
     )
 
 
-def _failures(name: str) -> Suite:
-    """arXiv 2604.21428, Tables 2 and 10: eight learners, with the same global batch and tokens as data-parallel."""
+def _eight_learners(name: str) -> Suite:
+    """arXiv 2604.21428, Table 2: eight learners, with the same global batch and tokens as data-parallel."""
     methods = _methods(MEDIUM, 8, T)
-    alone, parallel = methods["one learner"].with_rate(0.006), methods["data-parallel"]
+    alone = methods["one learner"].with_rate(0.006)
+    parallel = methods["data-parallel"]
     ours = replace(methods["Decoupled"], rate_from=alone.name)
+    return Suite(
+        name=name,
+        asks="What do eight learners lose to data-parallel?",
+        cells=(alone, parallel, ours),
+        contrasts=(Contrast(cell=ours.name, against=parallel.name, alone=alone.name),),
+        columns=("bytes_sent",),
+        core_hours=0.15,
+    )
+
+
+def _failures(name: str) -> Suite:
+    """arXiv 2604.21428, Tables 2 and 10: the runs of `eight-learners`, with failures."""
+    alone, _, ours = _eight_learners(name).cells
     failing = replace(ours, name="Decoupled with failures", cluster=FAILING_CHIPS, equal_tokens=True)
     bf16 = replace(failing, name="Decoupled with failures, bf16", settings=BF16)
     return Suite(
         name=name,
-        asks="What do eight learners lose to data-parallel, to the failures of 1.2 million chips, and to int4?",
-        cells=(alone, parallel, ours, failing, bf16),
+        asks="What do eight learners lose to the failures of 1.2 million chips, and to int4?",
+        cells=(alone, ours, failing, bf16),
         contrasts=(
-            Contrast(cell=ours.name, against=parallel.name, alone=alone.name),
             Contrast(cell=failing.name, against=ours.name, equal="merged"),
             Contrast(cell=failing.name, against=bf16.name, equal="merged"),
         ),
@@ -424,6 +437,7 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "long-run": _long_run,
     "momentum": _momentum,
     "intervals": _intervals,
+    "eight-learners": _eight_learners,
     "failures": _failures,
     "grace-window": _grace_window,
     "scavenging": _scavenging,

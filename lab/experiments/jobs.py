@@ -19,6 +19,7 @@ from decoupled_diloco.recipes.task import Batch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from .pretraining_recipe import ADAM_BETAS, MuonWithAdamW, Transformer, text_windows, warmup_stable_decay
 from .workloads import ImageClassification
 
 MINILM, ROBERTA, DISTILGPT2 = (
@@ -82,6 +83,8 @@ class TrainingJob:
     """The number of micro-batches in `batch_size`."""
     epochs: int = 1
     """The number of passes over the data in `steps`."""
+    link_mbit: float = 0.0
+    """The rate of each learner's link in Mbit/s, if the job is shared; 0 = no limit."""
 
     def rate(self, fraction: float) -> float:
         return self.lr * self.schedule(fraction)
@@ -211,6 +214,15 @@ def _noisy(rows: int, _text: Path | None) -> Problem:
     return _split(model, (inputs, labels.long()), held_out)
 
 
+def _pretraining(rows: int, _text: Path | None, *, width: int = 64) -> Problem:
+    """Predict the next byte of Python's standard library. No row is repeated."""
+    held_out = 4000
+    windows = text_windows()[: held_out + rows]
+    if len(windows) < held_out + rows:
+        raise SettingError("the pretraining jobs need the source files of the standard library; use another Python")
+    return _split(Transformer(width), (windows[:, :-1], windows[:, 1:]), held_out)
+
+
 def _gpt_optimizer(parameters: list[Tensor]) -> torch.optim.Optimizer:
     groups = [
         {"params": [each for each in parameters if each.ndim >= 2], "weight_decay": 0.1},
@@ -225,7 +237,13 @@ _GPT = TrainingJob(_gpt, steps=2000, batch_size=12, lr=1e-3, schedule=cosine_wit
 _ROBERTA = TrainingJob(_roberta, steps=288, batch_size=8, lr=5e-5)
 _SGD = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4)
 _RESNET = TrainingJob(_resnet, steps=1200, batch_size=16, lr=0.1, schedule=linear_with_warm_up, optimizer=_SGD)
+_PRETRAINING = TrainingJob(_pretraining, 1200, 64, 0.02, warmup_stable_decay, MuonWithAdamW, accumulation_steps=8)
+_PRETRAINING_ADAMW = partial(torch.optim.AdamW, betas=ADAM_BETAS, weight_decay=0.1, fused=True)
 JOBS = {
+    # These have tuned rates, and about 20 tokens per parameter.
+    "pretraining-muon": _PRETRAINING,
+    "pretraining-adamw": replace(_PRETRAINING, lr=0.012, optimizer=_PRETRAINING_ADAMW),
+    # These have customary rates, or six to eight times as much if their names end in "high".
     "minilm": _MINILM,
     "minilm-high": replace(_MINILM, lr=4e-4),
     "minilm-constant": replace(_MINILM, lr=2e-4, schedule=lambda _: 1.0),
@@ -253,4 +271,10 @@ JOBS |= {
     f"{name}-no-accumulation": replace(job, accumulation_steps=1)
     for name, job in JOBS.items()
     if job.accumulation_steps > 1
+}
+JOBS |= {f"{name}-accumulation": replace(JOBS[name], accumulation_steps=4) for name in ("minilm", "lora", "lora-high")}
+JOBS |= {
+    "pretraining-muon-wide": replace(_PRETRAINING, problem=partial(_pretraining, width=256), steps=600),
+    # This link just carries H = 24 if each learner keeps the whole batch.
+    "pretraining-muon-slow-link": replace(_PRETRAINING, link_mbit=0.0105),
 }

@@ -9,7 +9,8 @@ from __future__ import annotations
 import copy
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
@@ -18,11 +19,10 @@ from statistics import fmean
 from typing import Any, Literal, NamedTuple
 
 import torch
-from decoupled_diloco.common.config import RunSettings, SyncerConfig
+from decoupled_diloco.common.config import SHORTEST, RunSettings, SyncerConfig
 from decoupled_diloco.learner.length import script_length
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
-from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
@@ -36,12 +36,13 @@ from ..simulator.network import TERM, NetworkPath, VirtualNetwork
 from ..simulator.scripts import ScriptedLearner
 from .jobs import Problem, TrainingJob, loss_of
 
-Method = Literal["alone", "half", "default", "unscaled"]
+Method = Literal["alone", "half", "control", "default", "shortest", "passes"]
 """alone: the script without a run. half: the same with half of each batch, which is the work of one of two learners.
-unscaled: no compensation, and each learner shuffles all rows by itself."""
+control: one machine with the rows of one learner, and a batch size of its own. The others are runs with `SETTINGS`."""
 SETTINGS: Mapping[Method, Mapping[str, Any]] = {
     "default": {},
-    "unscaled": {"compensation": "off", "adopt": "overwrite"},
+    "shortest": {"sync_every": SHORTEST},
+    "passes": {"compensation": "passes"},
 }
 MICRO_BATCH_SECONDS, STEP_JITTER = 0.5, 0.05
 EVALUATION_BATCH = 125
@@ -54,6 +55,8 @@ class Trial(NamedTuple):
     method: Method
     learners: int
     seed: int
+    batch_size: int | None = None
+    """The batch size of a control, if it is not the script's."""
 
 
 class Result(NamedTuple):
@@ -65,23 +68,28 @@ class Result(NamedTuple):
     """The rows of the busiest learner, as a fraction of the script's."""
     initial_loss: float | None = None
     """Held-out loss before training. Only the trial alone measures it."""
+    virtual_seconds: int | None = None
+    """The duration of a run, in which a micro-batch takes MICRO_BATCH_SECONDS."""
+    bytes_sent: int | None = None
+    """The payloads on all learners' links, in both directions."""
 
 
 def train(job: TrainingJob, trial: Trial, text: Path | None = None) -> Result:
     """Run one trial. Raises SettingError if the job's data is unavailable."""
+    if trial.method == "control":
+        batch_size = trial.batch_size or job.batch_size
+        job = replace(job, batch_size=batch_size, steps=job.steps * job.batch_size // (trial.learners * batch_size))
     torch.manual_seed(trial.seed)
     problem = job.problem(job.steps * job.batch_size // job.epochs, text)
     initial_loss = held_out_loss(problem) if trial.method == "alone" else None
     problem.model.train()
-    if trial.method == "alone":
+    if trial.method in ("alone", "control"):
         _train_alone(job, problem, job.batch_size)
-        return Result(held_out_loss(problem), job.steps, 1.0, initial_loss)
+        return Result(held_out_loss(problem), job.steps, 1 / trial.learners, initial_loss)
     if trial.method == "half":
         _train_alone(job, problem, job.batch_size // 2)
         return Result(held_out_loss(problem), job.steps, 0.5)
-    sessions = _train_together(job, problem, trial)
-    rows = max(session.tokens for session in sessions) / (job.steps * job.batch_size)
-    return Result(held_out_loss(problem), max(session.local_steps for session in sessions), round(rows, 3))
+    return _train_together(job, problem, trial)
 
 
 def held_out_loss(problem: Problem) -> float:
@@ -114,13 +122,13 @@ def _train_alone(job: TrainingJob, problem: Problem, rows_per_step: int) -> None
         train_step(problem, optimizer, rows[:rows_per_step], job.rate(step / job.steps))
 
 
-def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> list[Session]:
+def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
     """Train `problem.model` as the first learner of a run, which leaves the final weights in it."""
     dataset = problem.train[0]
 
     def script(optimizer: torch.optim.Optimizer, me: ScriptedLearner) -> None:
         session, jitter = me.session, Random(me.session.data_seed)
-        sampler = RandomSampler(dataset) if trial.method == "unscaled" else session.sampler(dataset)
+        sampler = session.sampler(dataset)
         order, micro_batch = (row for _ in count() for row in sampler), job.batch_size // job.accumulation_steps
         while True:
             micro_batches = session.accumulation_steps()
@@ -139,7 +147,7 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> list[Se
     )
     config = SyncerConfig(settings=settings, task=None, directory=Path(), learners=trial.learners, open_length=True)
     rounds = Rounds(settings, [fragment.parameters for fragment in plan.fragments], TERM)
-    network = VirtualNetwork(config, rounds, FragmentStore(initial, TERM), NetworkPath())
+    network = VirtualNetwork(config, rounds, FragmentStore(initial, TERM), NetworkPath(megabit=job.link_mbit))
     length = script_length(
         None,
         job.epochs,
@@ -156,30 +164,26 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> list[Se
         learners.append(ScriptedLearner(network, me, partial(script, optimizer), model, optimizer))
         network.at(0.0, learners[-1].link.start)
     network.run()
-    return [learner.session for learner in learners]
+    return Result(
+        loss=held_out_loss(problem),
+        steps=max(learner.session.local_steps for learner in learners),
+        rows=round(max(learner.session.tokens for learner in learners) / (job.steps * job.batch_size), 3),
+        virtual_seconds=round(network.now),
+        bytes_sent=sum(learner.link.up.bytes + learner.link.down.bytes for learner in learners),
+    )
+
+
+def append_result(file: Path, trial: Trial, result: Result) -> None:
+    """Add a row to a file that `read_results` reads."""
+    row = trial._asdict() | result._asdict()
+    with file.open("a") as lines:
+        print(json.dumps({name: value for name, value in row.items() if value is not None}), file=lines)
 
 
 def read_results(file: Path) -> dict[Trial, Result]:
     """Read a JSON Lines file in which each row has the fields of a trial and of its result."""
     rows = map(json.loads, file.read_text().splitlines())
-    return {Trial(*(row[name] for name in Trial._fields)): Result(*map(row.get, Result._fields)) for row in rows}
-
-
-def table(results: Iterable[tuple[Trial, Result]]) -> str:
-    """Return a Markdown table of the defaults' mean losses, and of how they differ from the two controls."""
-    losses: defaultdict[tuple[str, int, str], dict[int, float]] = defaultdict(dict)
-    for trial, result in results:
-        losses[trial.job, trial.learners, trial.method][trial.seed] = result.loss
-    lines = [
-        "| Job | Learners | Seeds | Loss | Relative to alone | Relative to unscaled |",
-        "|---|---|---|---|---|---|",
-    ]
-    for job, learners in sorted((job, learners) for job, learners, method in losses if method == "default"):
-        default = losses[job, learners, "default"]
-        controls = losses[job, 1, "alone"], losses[job, learners, "unscaled"]
-        differences = " | ".join(_difference(default, control) for control in controls)
-        lines.append(f"| {job} | {learners} | {len(default)} | {fmean(default.values()):.3f} | {differences} |")
-    return "\n".join(lines)
+    return {Trial(*map(row.get, Trial._fields)): Result(*map(row.get, Result._fields)) for row in rows}
 
 
 def improvement_table(results: Mapping[Trial, Result]) -> str:
@@ -199,13 +203,3 @@ def improvement_table(results: Mapping[Trial, Result]) -> str:
         label = "control" if learners == 1 else learners
         lines.append(f"| {job} | {label} | {len(seeds)} | {losses} | {rows:.0%} |")
     return "\n".join(lines)
-
-
-def _difference(losses: Mapping[int, float], control: Mapping[int, float]) -> str:
-    """Compare the mean losses on the seeds that both have, and say so if the control lacks some."""
-    seeds = losses.keys() & control.keys()
-    if not seeds:
-        return "not run"
-    ratio = fmean(losses[seed] for seed in seeds) / fmean(control[seed] for seed in seeds)
-    note = "" if len(seeds) == len(losses) else f" ({len(seeds)} of the seeds)"
-    return f"{ratio - 1:+.1%}{note}"

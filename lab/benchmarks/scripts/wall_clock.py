@@ -1,12 +1,11 @@
-"""Real time to the final model of a same-job job: on one machine, with two learners, and with two DDP ranks.
+"""Real time to the final model of a same-job job: on one machine, with several learners, and with as many DDP ranks.
 
     unshare -rn .venv/bin/python lab/benchmarks/scripts/wall_clock.py --data shakespeare.txt alone decoupled ddp
     unshare -rn .venv/bin/python lab/benchmarks/scripts/wall_clock.py --data shakespeare.txt --mbit 50 --rtt-ms 40 ddp
 
 Prints one JSON line per method. The time runs from the moment at which all processes have loaded their data until all
 of them hold the final model, so it includes joining. Each process has one thread, and DDP keeps the script's rate and
-its batch per rank. `unconnected` is a control for the time: two trainers take half of the steps each, and exchange
-nothing.
+its batch per rank. `unconnected` is a control for the time: the trainers divide the steps, and exchange nothing.
 
 With --mbit, the second process gets its own network namespace. Its IP packets pass through this script, which delays
 them, so both methods run over real TCP on the same link. This needs Linux and `ip`.
@@ -24,6 +23,7 @@ import struct
 import subprocess
 import time
 from concurrent.futures import ProcessPoolExecutor
+from itertools import chain, islice, repeat
 from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import SimpleQueue
@@ -87,10 +87,18 @@ def train_in_lockstep(job: TrainingJob, problem: Problem, rank: int, ranks: int)
 
 def train_in_run(job: TrainingJob, problem: Problem, address: str) -> int:
     optimizer, dataset = optimizer_for(job, problem.model), problem.train[0]
+    micro_batch = job.batch_size // job.accumulation_steps
     with decoupled_diloco.join(
-        problem.model, optimizer, address=address, epochs=1, steps_per_epoch=job.steps, dataset_size=len(dataset)
+        problem.model,
+        optimizer,
+        address=address,
+        epochs=1,
+        steps_per_epoch=job.steps,
+        dataset_size=len(dataset),
+        accumulation_steps=job.accumulation_steps,
     ) as session:
-        for rows in BatchSampler(session.sampler(dataset), job.batch_size, drop_last=False):
+        order = chain.from_iterable(repeat(session.sampler(dataset)))
+        while rows := list(islice(order, session.accumulation_steps() * micro_batch)):
             loss = train_step(problem, optimizer, rows, session.learning_rate(job.rate))
             if not session.step(tokens=len(rows), loss=loss):
                 break
@@ -114,11 +122,11 @@ def machine(  # noqa: PLR0917
     if method == "decoupled":
         steps = train_in_run(job, problem, f"tcp://{host}:{port}")
     elif method == "ddp":
-        torch.distributed.init_process_group("gloo", f"file://{given.store}", rank=rank, world_size=2)
+        torch.distributed.init_process_group("gloo", f"file://{given.store}", rank=rank, world_size=given.learners)
         model = DistributedDataParallel(problem.model, broadcast_buffers=False)
-        steps = train_in_lockstep(job, problem._replace(model=model), rank, 2)
+        steps = train_in_lockstep(job, problem._replace(model=model), rank, given.learners)
     elif method == "unconnected":
-        steps = train_in_lockstep(job, problem, rank, 2)
+        steps = train_in_lockstep(job, problem, rank, given.learners)
     else:
         steps = train_in_lockstep(job, problem, 0, 1)
     barrier.wait()
@@ -126,24 +134,24 @@ def machine(  # noqa: PLR0917
 
 
 def measure(method: str, given: argparse.Namespace) -> dict[str, float]:
-    count = 1 if method == "alone" else 2
+    count = 1 if method == "alone" else given.learners
     context = multiprocessing.get_context("spawn")
     port = 0
     with Processes() as hub, context.Manager() as manager, ProcessPoolExecutor(count, context) as pool:
         given.store = hub.folder / "store"
         if method == "decoupled":
             _, port = hub.start_broker("broker", *["--host", "0.0.0.0", "--insecure"] * bool(given.mbit))  # noqa: S104
-            options = f"--broker tcp://127.0.0.1:{port} --own-model --learners 2 --compensation {given.compensation}"
-            options += f" --fragments {given.fragments}"
+            options = f"--broker tcp://127.0.0.1:{port} --own-model --learners {count}"
+            options += f" --compensation {given.compensation} --fragments {given.fragments}"
             hub.start_diloco("syncer", "syncer", *options.split(), "--dir", hub.folder / "run")
         ends = context.Pipe()
         barrier = manager.Barrier(count)
-        futures = [pool.submit(machine, method, rank, port, ends[rank], barrier, given) for rank in range(count)]
+        futures = [pool.submit(machine, method, rank, port, ends[rank % 2], barrier, given) for rank in range(count)]
         row = max((future.result() for future in futures), key=lambda result: result["steps"])
         if method == "decoupled":
             hub.stop("syncer", EXIT_SECONDS)
             summary = json.loads((hub.folder / "run" / "summary.json").read_text("utf-8"))
-            row |= {"fragments": given.fragments} | {name: summary[name] for name in SUMMARY_FIELDS}
+            row |= {"learners": count, "fragments": given.fragments} | {name: summary[name] for name in SUMMARY_FIELDS}
         return row
 
 
@@ -153,11 +161,14 @@ def main() -> None:
     parser.add_argument("--job", choices=JOBS, default="gpt")
     parser.add_argument("--data", type=Path, help="text for the GPT jobs")
     parser.add_argument("--seed", type=int, default=2)
+    parser.add_argument("--learners", type=int, default=2)
     parser.add_argument("--compensation", default="auto")
     parser.add_argument("--fragments", type=int, default=0, help="0 = the run's default")
     parser.add_argument("--mbit", type=float, default=0, help="rate of each direction of the link; 0 = loopback")
     parser.add_argument("--rtt-ms", type=float, default=0)
     given = parser.parse_args()
+    if given.mbit and given.learners != 2:
+        parser.error("--mbit emulates one link, so it needs --learners 2")
     if subprocess.check_output(["ip", "route"]):
         parser.error("run this script under `unshare -rn`: it adds an interface, and starts a broker without keys")
     ip("link set lo up")

@@ -8,7 +8,7 @@ import pytest
 import torch
 from diloco_lab.cli.commands import run_command
 from diloco_lab.experiments.jobs import JOBS, Problem, TrainingJob
-from diloco_lab.experiments.same_job import Result, Trial, improvement_table, read_results, table, train
+from diloco_lab.experiments.same_job import Trial, improvement_table, read_results, train
 from torch import nn
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -23,22 +23,12 @@ def separable(rows: int, _text: Path | None) -> Problem:
 def test_the_defaults_close_most_of_the_gap_to_one_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(JOBS, "separable", TrainingJob(separable, steps=200, batch_size=8, lr=1e-2))
     for _ in range(2):
-        assert (
-            run_command(
-                ["same-job", "separable", "--unscaled", "--learners", "2", "--seed", "1", "--out", str(tmp_path)]
-            )
-            == 0
-        )
-    assert (tmp_path / "same-job.jsonl").read_text().count("\n") == 3, "the second command trains nothing"
-    alone, default, unscaled = read_results(tmp_path / "same-job.jsonl").values()
+        assert run_command(["same-job", "separable", "--learners", "2", "--seed", "1", "--out", str(tmp_path)]) == 0
+    assert (tmp_path / "same-job.jsonl").read_text().count("\n") == 2, "the second command trains nothing"
+    alone, default = read_results(tmp_path / "same-job.jsonl").values()
+    control = train(JOBS["separable"], Trial("separable", "control", 2, 1))
     assert default.steps == pytest.approx(134, abs=2)
-    assert abs(default.loss - alone.loss) < (unscaled.loss - alone.loss) / 2
-
-
-def test_the_table_compares_losses_only_on_the_same_seeds() -> None:
-    losses = {Trial("job", "default", 2, 1): 1.0, Trial("job", "default", 2, 2): 3.0, Trial("job", "alone", 1, 2): 4.0}
-    *_, row = table((trial, Result(loss, steps=1)) for trial, loss in losses.items()).splitlines()
-    assert row == "| job | 2 | 2 | 2.000 | -25.0% (1 of the seeds) | not run |"
+    assert abs(default.loss - alone.loss) < (control.loss - alone.loss) / 2
 
 
 def test_a_divided_batch_keeps_the_steps_and_the_loss_of_one_machine() -> None:
@@ -47,7 +37,10 @@ def test_a_divided_batch_keeps_the_steps_and_the_loss_of_one_machine() -> None:
     assert (shared.loss, shared.steps, shared.rows) == pytest.approx((alone.loss, 60, 0.5), rel=0.05)
 
 
-def test_the_half_control_keeps_the_steps_and_trains_on_half_of_the_rows() -> None:
+@pytest.mark.parametrize(
+    ("trial", "expected"), [(Trial("", "half", 1, 1), [16] * 60), (Trial("", "control", 8, 1, 12), [12] * 20)]
+)
+def test_a_control_trains_on_the_rows_of_one_learner(trial: Trial, expected: list[int]) -> None:
     batches: list[int] = []
 
     def watched(rows: int, text: Path | None) -> Problem:
@@ -55,17 +48,11 @@ def test_the_half_control_keeps_the_steps_and_trains_on_half_of_the_rows() -> No
         problem.model.register_forward_hook(lambda model, _, out: batches.append(len(out)) if model.training else None)
         return problem
 
-    train(TrainingJob(watched, steps=60, batch_size=32, lr=1e-2), Trial("", "half", 1, 1))
-    assert batches == [16] * 60
+    train(TrainingJob(watched, steps=60, batch_size=32, lr=1e-2), trial)
+    assert batches == expected
 
 
 @pytest.mark.parametrize("name", ["short-jobs", "without-accumulation", "without-floor"])
 def test_the_results_page_has_the_table_of_the_short_jobs(name: str) -> None:
     page = (DOCS / "method" / "results.md").read_text("utf-8")
     assert improvement_table(read_results(DOCS / "results" / f"{name}.jsonl")) in page
-
-
-def test_the_results_page_has_the_table_of_the_published_rows() -> None:
-    assert table(read_results(DOCS / "results" / "same-job.jsonl").items()) in (
-        DOCS / "method" / "results.md"
-    ).read_text("utf-8")
