@@ -333,7 +333,7 @@ class RunSettings(Settings):
     compensation: Compensation = "auto"
     """How learners that share a job make up for their smaller part of it. passes: divide the steps, hold the peak
     learning rate for longer, and train extra passes, most of all in a short job. auto: the same, but first divide the
-    gradient accumulation, which needs neither but causes more traffic. off: keep the script's batch, passes and
+    gradient accumulation, which keeps the steps and causes more traffic. off: keep the script's batch, passes and
     schedule."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,

@@ -32,11 +32,12 @@ FREE_DIVISOR = 2
 EPOCH_FACTOR_EXPONENT = 2 / 3
 """The script's epochs are multiplied by (step divisor / FREE_DIVISOR) ** EPOCH_FACTOR_EXPONENT. Up to FREE_DIVISOR,
 none are added, because holding the peak learning rate is enough. The exponent is below 1, so that every added learner
-still shortens the run."""
+still shortens the run. FREE_DIVISOR is also the most by which the rate's decay is sped up."""
 MAX_LEARNERS = 8
 """Cap on the number of learners for which --compensation adds passes."""
 SHORT_JOB_STEPS = 500
-"""A job with a length in steps keeps all of them if it has up to this many, so only its batch can be divided."""
+"""A job with a length in steps keeps all of them if it has up to this many, so only its batch can be divided. The
+choice of the sync interval also treats such a run as short (syncer/rounds/interval.py)."""
 FLOOR_FRACTION = 2 / 3
 FLOOR_STEPS = 250
 """Each learner takes at least FLOOR_FRACTION of the script's steps, or FLOOR_STEPS if that is fewer. With half of its

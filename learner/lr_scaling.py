@@ -19,7 +19,7 @@ PEAK_SAMPLES = 100
 def schedule_fraction(progress: Progress, peak: float) -> float:
     """Return the point of the script's schedule that applies now, given the fraction at which its warm-up ends.
 
-    Example: with two or more learners and a peak at 0.1, the result is 0.1 until 0.55 of the run, and 0.5 at 0.75.
+    Example: with half of the steps and a peak at 0.1, the result is 0.1 until 0.55 of the run, and 0.5 at 0.75.
 
     A run that starts from a checkpoint holds the checkpoint's rate instead, because the peak would undo its decay.
     """

@@ -85,14 +85,14 @@ def pretraining(seeds: tuple[int, ...], out: Path) -> None:
 
     A small transformer is trained with Muon and with AdamW: alone, by several learners, and by one machine with the
     rows of one learner. This takes about half an hour per seed on one core. Results are appended to
-    OUT/pretraining-job.jsonl, so the same command resumes after an interruption. The plot is saved beside that file.
+    OUT/pretraining.jsonl, so the same command resumes after an interruption. The plot is saved beside that file.
 
     Example: diloco-lab pretraining --seed 11
     """
     from ..experiments.plots import save
     from ..experiments.pretraining import figure, table, trials
 
-    file = out / "pretraining-job.jsonl"
+    file = out / "pretraining.jsonl"
     results = _train_missing(list(trials(seeds)), file)
     echo(table(results))
     save(figure(results), file.with_suffix(".png"))

@@ -400,7 +400,7 @@ def _grace_window(name: str) -> Suite:
     )
 
 
-def _pretraining(name: str) -> Suite:
+def _paper_preset(name: str) -> Suite:
     """3.4 million parameters, 150 cycles and 7.4 million tokens, none of which is repeated.
 
     The rates and the preset's outer step are the best of full-length runs on the tuning seed, which
@@ -430,7 +430,7 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "quick": _quick,
     "speedup": _speedup,
     "larger-model": _larger_model,
-    "pretraining": _pretraining,
+    "paper-preset": _paper_preset,
     "wall-time": _wall_time,
     "defaults": _defaults,
     "unequal": _unequal,

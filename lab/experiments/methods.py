@@ -40,7 +40,8 @@ which all learners merge every H steps. decoupled: a virtual run of this project
 REVISION = 4
 """Increase this when a method changes, so that older results are ignored."""
 NETWORK_REVISION = 5
-"""Increase this when virtual runs change. Only the results of the method `decoupled` are then ignored."""
+"""Increase this when the simulation changes. Only the results of the method `decoupled` are then ignored. It does not
+track the algorithm: the documentation labels each published result with its version."""
 OVERRUN_STEPS = 1
 """The other learners have begun one more step when they hear of the pacer's last. A virtual run is shortened by this
 much, so that equal learners take no more steps, and no more time, than in the other methods."""

@@ -184,8 +184,8 @@ def _mean_square(matrix: Tensor) -> Tensor:
 
 def _factors(squares: Tensor, gain: float) -> Tensor:
     """Return the factors that raise singular values to `gain`, from their squares. Both are in units of the RMS."""
-    # Larger singular values are kept. On an easy task, a few directions carry all of the progress: lowering them to the
-    # common level made the loss of examples/quickstart.py five times as high.
+    # Larger singular values keep their lead. On an easy task, a few directions carry all of the progress: lowering them
+    # to the common level made the loss of examples/quickstart.py five times as high.
     return (gain / (squares.clamp_min(0) + RIDGE).sqrt()).clamp_min(1)
 
 

@@ -16,7 +16,7 @@ from diloco_lab.experiments.same_job import Result, Trial, read_results, train
 from torch.nn.utils import parameters_to_vector
 
 ROOT = Path(__file__).parents[3]
-PUBLISHED = ROOT / "docs" / "results" / "pretraining-job.jsonl"
+PUBLISHED = ROOT / "docs" / "results" / "pretraining.jsonl"
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
@@ -64,7 +64,7 @@ def test_the_command_rebuilds_the_published_table(tmp_path: Path, capfd: pytest.
     table = capfd.readouterr().out
     assert "| Muon | defaults | 8 | 3 |" in table
     assert table in (ROOT / "docs" / "method" / "results.md").read_text("utf-8")
-    assert (tmp_path / "pretraining-job.png").stat().st_size
+    assert (tmp_path / "pretraining.png").stat().st_size
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)

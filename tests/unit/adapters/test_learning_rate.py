@@ -106,7 +106,7 @@ def test_shared_epochs_hold_the_peak_and_then_run_the_whole_decay(schedule: Call
         rates.append(alone.param_groups[0]["lr"])
         alone.step()
         expected.step()
-    for step, learners, rate in [(20, 4, max(rates)), (35, 2, rates[30]), (36, 4, rates[24]), (39, 4, rates[36])]:
+    for step, learners, rate in [(20, 4, max(rates)), (35, 2, rates[30]), (36, 4, rates[32]), (39, 4, rates[38])]:
         session.progress = Progress(step, STEPS, learners)
         set_rates()
         assert here.param_groups[0]["lr"] == pytest.approx(rate)

@@ -260,13 +260,15 @@ def test_a_short_run_merges_more_often_if_the_link_allows_it(
 
 
 @pytest.mark.parametrize(
-    ("path", "accumulation", "advises"), [(DistantPath(), 2, True), (DistantPath(), 1, False), (None, 2, False)]
+    ("path", "accumulation", "dies_at", "advises"),
+    [(DistantPath(), 2, 0, True), (DistantPath(), 2, 60, False), (DistantPath(), 1, 0, False), (None, 2, 0, False)],
 )
 def test_a_long_interval_names_the_option_that_keeps_the_batch_whole(
-    path: NetworkPath | None, accumulation: int, *, advises: bool
+    path: NetworkPath | None, accumulation: int, dies_at: int, *, advises: bool
 ) -> None:
     script = Script(2, 1200, path=path)
-    script.run.finish(script.add("a", accumulation), script.add("b", accumulation))
+    script.add("b", accumulation, dies_at=dies_at)
+    script.run.finish(script.add("a", accumulation))
     clock = script.run.rounds.clock
     assert (clock.schedule.H > 24) == (path is not None)
     assert ("--compensation passes" in clock.sync_choice) == advises
