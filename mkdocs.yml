@@ -79,6 +79,7 @@ nav:
           - method/merge.md
           - method/departures.md
           - method/results.md
+          - method/earlier-results.md
           - method/performance.md
       - Change it:
           - method/extending.md

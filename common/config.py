@@ -70,7 +70,7 @@ HEARTBEAT_SECONDS = 1.0
 """Interval between the syncer's heartbeats."""
 MOMENTUM_ROUNDS = 200
 """Outer momentum triggers a warning in runs with up to this many rounds per fragment. It hardly changed the final loss
-in such runs; longer runs were not measured (docs/method/results.md)."""
+in such runs; longer runs were not measured (docs/method/earlier-results.md)."""
 MAX_LAG = 2
 """A delta is rejected as stale if it was measured from a version more than this many merges old. A slightly stale delta
 does little harm, while discarding it wastes work."""

@@ -15,7 +15,7 @@ from .plots import COLORS
 from .same_job import Result, Trial
 
 OPTIMIZERS = {"pretraining-muon": "Muon", "pretraining-adamw": "AdamW"}
-CONTROL_BATCH_SIZES = {2: (32, 64), 4: (16, 32, 64), 8: (8, 16, 32, 64)}
+CONTROL_BATCH_SIZES = {2: (16, 32, 64), 4: (8, 16, 32, 64), 8: (4, 8, 16, 32, 64)}
 """The batch sizes that one machine tries with the rows of one of this many learners."""
 LABELS = {"alone": "the script alone", "control": "control", "default": "defaults", "shortest": "--sync-every shortest"}
 

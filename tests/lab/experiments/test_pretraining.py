@@ -69,7 +69,8 @@ def test_the_command_rebuilds_the_published_table(tmp_path: Path, capfd: pytest.
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_the_readme_quotes_the_published_rows(name: str) -> None:
-    rows = summarize(read_results(PUBLISHED), name)
+    published = read_results(PUBLISHED)
+    rows = summarize({trial: published[trial] for trial in trials((11, 12, 13))}, name)
     runs = [row for row in rows if row.method == "default"]
     readme = " ".join((ROOT / "README.md").read_text("utf-8").split())
     assert "{:+.1%}, {:+.1%} and {:+.1%}".format(*(row.excess for row in runs)) in readme
