@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -34,7 +35,7 @@ def test_the_recipe_s_muon_matches_that_of_pytorch() -> None:
     initial = parameters_to_vector(ours.blocks.parameters())
     optimizer = MuonWithAdamW(list(ours.parameters()))
     optimizer.param_groups[0]["lr"] = 0.02
-    reference = torch.optim.Muon(theirs.blocks.parameters(), lr=0.02, weight_decay=0.05)
+    reference: Any = torch.optim.Muon(theirs.blocks.parameters(), lr=0.02, weight_decay=0.05)
     for _ in range(3):
         for own, other in zip(ours.parameters(), theirs.parameters(), strict=True):
             own.grad = torch.randn_like(own)

@@ -16,7 +16,10 @@ from diloco_lab.experiments.runner import ResultsFile
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
-PAGES = [(DOCS / "method" / name).read_text(encoding="utf-8") for name in ("results.md", "earlier-results.md", "departures.md")]
+PAGES = [
+    (DOCS / "method" / name).read_text(encoding="utf-8")
+    for name in ("results.md", "earlier-results.md", "departures.md")
+]
 NOT_SUITES = {"same-job", "short-jobs", "fine-tuning", "wide-matrices", "soak", "without-accumulation"}
 NOT_SUITES |= {"wall-clock", "torchft", "performance", "pretraining", "pretraining-0.6.0", "pretraining-real"}
 PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - NOT_SUITES)

@@ -131,10 +131,10 @@ def samples_of(update: Tensor, merge: MergeKind = "hidden") -> Samples:
 
 def correlated_with(update: Tensor, correlation: float) -> Tensor:
     """Return a matrix whose cosine with `update` is `correlation`."""
-    along = update / update.norm()
+    along = update / float(update.norm())
     across = torch.randn(update.shape, generator=torch.Generator().manual_seed(9))
     across -= (across * along).sum() * along
-    return correlation * along + math.sqrt(1 - correlation**2) * across / across.norm()
+    return correlation * along + math.sqrt(1 - correlation**2) * across / float(across.norm())
 
 
 @pytest.mark.parametrize(("shape", "tolerance"), [((32, 96), 1e-4), ((96, 32), 1e-4), ((128, 512), 0.05)])
