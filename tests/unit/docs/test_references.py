@@ -131,7 +131,7 @@ def unknown_commands(path: Path) -> Iterator[str]:
         program, *words = shown.split(" ")
         meant: click.Command | None = {"diloco": group, "diloco-lab": lab}.get(program)
         for word in words:
-            if isinstance(meant, click.Group) and re.fullmatch(r"[a-z]+", word):
+            if isinstance(meant, click.Group) and re.fullmatch(r"[a-z][a-z-]*", word):
                 if word not in meant.commands:
                     yield shown
                     break
