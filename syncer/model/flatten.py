@@ -136,8 +136,9 @@ def _sample(matrix: Tensor) -> Tensor:
 def _sample_indices(count: int) -> Tensor:
     """Return fixed indices into `count` elements. They are random, since a stride might select only a few columns."""
     if count <= SAMPLE_SIZE:
-        return torch.arange(count, device="cpu")
-    return torch.randint(count, (SAMPLE_SIZE,), generator=torch.Generator().manual_seed(0), device="cpu")
+        return torch.arange(count, dtype=torch.int64, device="cpu")
+    generator = torch.Generator().manual_seed(0)
+    return torch.randint(count, (SAMPLE_SIZE,), generator=generator, dtype=torch.int64, device="cpu")
 
 
 def _flatten(update: Tensor, gain: float, limit: float) -> None:
