@@ -267,8 +267,8 @@ def test_a_long_interval_names_the_option_that_keeps_the_batch_whole(
     path: NetworkPath | None, accumulation: int, dies_at: int, *, advises: bool
 ) -> None:
     script = Script(2, 1200, path=path)
-    script.add("b", accumulation, dies_at=dies_at)
-    script.run.finish(script.add("a", accumulation))
+    script.add("b", accumulation, seconds=0.05, dies_at=dies_at)
+    script.run.finish(script.add("a", accumulation, seconds=0.05))
     clock = script.run.rounds.clock
     assert (clock.schedule.H > 24) == (path is not None)
     assert ("--compensation passes" in clock.sync_choice) == advises
