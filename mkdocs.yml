@@ -51,6 +51,7 @@ nav:
           - train/training-loop.md
           - train/fine-tuning.md
           - train/two-machines.md
+          - train/pretraining.md
       - Go further:
           - train/running.md
           - train/run-length.md

@@ -36,7 +36,7 @@ def reseed_workers(loader: Any, seed: int) -> None:
 
 def reseed_order(loader: Any, seed: int) -> bool:
     """Add `seed` to the seeds of a loader whose rows the run does not assign. Return whether its order changes."""
-    if is_stream(loader):
+    if is_datasets_stream(loader):
         loader.dataset.set_epoch(seed)
         return True
     shuffles = False
@@ -76,7 +76,7 @@ def plain_batch_sampler(loader: Any, world_size: int) -> BatchSampler | None:
     return batches if shuffles and is_split and rows == count_rows([loader]) else None
 
 
-def is_stream(loader: Any) -> bool:
+def is_datasets_stream(loader: Any) -> bool:
     """Whether the loader reads a datasets.IterableDataset, whose epoch seeds its shard order and shuffle buffer."""
     dataset = getattr(loader, "dataset", None)
     return type(dataset).__module__.startswith("datasets.") and hasattr(dataset, "set_epoch")

@@ -30,7 +30,15 @@ from ..common.run.folder import RunFolder
 from ..learner.arguments import launcher_options
 from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
-from .batches import count_rows, count_tokens, is_stream, reseed_order, reseed_process, reseed_workers, samplers_of
+from .batches import (
+    count_rows,
+    count_tokens,
+    is_datasets_stream,
+    reseed_order,
+    reseed_process,
+    reseed_workers,
+    samplers_of,
+)
 from .output_directory import Claim, OutputDirectory
 from .parameters import with_outside_parameters
 from .run_epochs import RunEpochs
@@ -175,6 +183,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "steps_per_epoch": steps_per_epoch,
             "accumulation_steps": _divisible_accumulation(trainer, train_dataloader),
             "share_steps": True,
+            "global_batch_size": trainer.get_total_train_batch_size(args),
             "dataset_size": count_rows([train_dataloader]),
             "loss_should_fall": _loss_should_fall(trainer),
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
@@ -210,20 +219,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         training.follow(trainer.lr_scheduler)
         training.report_copies(handler.callbacks)
 
-        seed = self.session.data_seed
         training.compare_rows(train_dataloader)
-        reseed_workers(train_dataloader, seed)
-        if steps_per_epoch and training.share_rows(train_dataloader):
-            self._epochs = RunEpochs(self.session, state.max_steps, steps_per_epoch)
-            if self._resumed_step:  # or the Trainer would skip rows that nobody has trained on
-                training.cleanup.callback(setattr, args, "ignore_data_skip", args.ignore_data_skip)
-                args.ignore_data_skip = True
-        else:
-            self._epochs = None
-            reseed_order(train_dataloader, seed)
-            state.compute_steps(args, self.session.progress.steps)  # intervals that are given as fractions
-        if is_stream(train_dataloader):
-            training.wrap(train_dataloader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
+        self._divide_data(train_dataloader, steps_per_epoch)
         if self._output.warning:
             training.warn("output_not_locked", self._output.warning)
 
@@ -238,6 +235,28 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
                 training.skip_for_same_weights(callback, "on_evaluate")
             elif hasattr(callback, "training_bar") or hasattr(callback, "training_tracker"):
                 self._show_run_progress(callback)
+
+    def _divide_data(self, loader: Any, steps_per_epoch: int | None) -> None:
+        """Make the loader read what the run assigns to this learner or, failing that, in an order of its own."""
+        training = self._training
+        args = self._trainer.args
+        state = self._trainer.state
+        seed = self.session.data_seed
+        reseed_workers(loader, seed)
+        training.share_stream(loader, self._script_accumulation)
+        is_assigned = training.shares_stream or (steps_per_epoch is not None and training.share_rows(loader))
+        if not is_assigned:
+            reseed_order(loader, seed)
+            if is_datasets_stream(loader):
+                training.wrap(loader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
+        elif self._resumed_step:  # or the Trainer would skip rows that nobody has trained on
+            training.cleanup.callback(setattr, args, "ignore_data_skip", args.ignore_data_skip)
+            args.ignore_data_skip = True
+        if is_assigned and self.session.shares_epochs:
+            self._epochs = RunEpochs(self.session, state.max_steps, steps_per_epoch or state.max_steps)
+        else:
+            self._epochs = None
+            state.compute_steps(args, self.session.progress.steps)  # intervals that are given as fractions
 
     def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._epoch_began_at = state.global_step
@@ -460,7 +479,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         # Otherwise, the loader would start over after the planned steps, although it has batches left.
         if divides_batch or not has_length(arguments["train_dataloader"]):
             arguments["num_update_steps_per_epoch"] = sys.maxsize
-        if divides_batch or self._epochs is not None:  # a resumed Trainer skips no batches
+        if (
+            divides_batch or self._epochs is not None or self._training.shares_stream
+        ):  # a resumed Trainer skips no batches
             arguments["steps_trained_in_current_epoch"] = 0
         # A learner that returns after the run's end takes no step, so its last checkpoint would not be final.
         has_missed_end = self.session.finished and self._last_checkpoint_step > 0

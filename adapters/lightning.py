@@ -33,6 +33,7 @@ from .batches import count_rows, count_tokens, reseed_order, reseed_workers
 from .output_directory import SIDE_DIRECTORY, OutputDirectory, wait_for_lock
 from .parameters import with_outside_parameters
 from .run_epochs import RunEpochs
+from .shared_stream import can_share_stream
 from .training import Training, can_share_rows, copy_number, require_names, unsupported
 
 if TYPE_CHECKING:
@@ -176,6 +177,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         options["dataset_size"] = count_rows(loaders)
         options["accumulation_steps"] = _divisible_accumulation(trainer)
         options["share_steps"] = pl_module.automatic_optimization  # otherwise, the batches per step are unknown
+        batch_size = getattr(loaders[0], "batch_size", None) or 1
+        options["global_batch_size"] = batch_size * trainer.accumulate_grad_batches * trainer.world_size
         can_share = _reads_one_loader(trainer) and can_share_rows(loaders[0])
         options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
@@ -437,9 +440,16 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         training = self._training
         for loader in loaders:
             reseed_workers(loader, seed)
-        if _reads_one_loader(trainer) and training.share_rows(loaders[0]):
-            epoch_steps = math.ceil(trainer.num_training_batches / self._script_accumulation)
-            self._epochs = self._epochs or RunEpochs(training.session, training.script_steps, epoch_steps)
+        has_length = math.isfinite(trainer.num_training_batches)
+        reads_one_loader = _reads_one_loader(trainer)
+        if reads_one_loader:
+            max_passes = trainer.max_epochs if trainer.max_epochs > 0 and not has_length else None
+            training.share_stream(loaders[0], self._script_accumulation, max_passes)
+        if training.shares_stream or (reads_one_loader and training.share_rows(loaders[0])):
+            if training.session.shares_epochs and self._epochs is None:
+                steps = training.script_steps
+                epoch_steps = trainer.num_training_batches / self._script_accumulation if has_length else steps
+                self._epochs = RunEpochs(training.session, steps, math.ceil(epoch_steps))
             return True
         self._epochs = None
         changes = [reseed_order(loader, seed) for loader in loaders]
@@ -458,6 +468,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         def validations_by(step: int) -> int:
             epoch, steps = divmod(step, epochs.steps_per_epoch)
             batches = steps * self._script_accumulation
+            if math.isinf(epoch_batches):
+                return int(batches // interval)
             if trainer.check_val_every_n_epoch is None:
                 return int((epoch * epoch_batches + batches) // interval)
             return int(epoch * (epoch_batches // interval) + batches // interval)
@@ -689,6 +701,11 @@ def _divisible_accumulation(trainer: Trainer) -> int:
 def _reads_one_loader(trainer: Trainer) -> bool:
     """Whether an epoch has all batches of a single loader, which limit_train_batches may prevent."""
     loader, *others = trainer.fit_loop._combined_loader.flattened  # noqa: SLF001
+    if can_share_stream(loader):
+        if trainer.reload_dataloaders_every_n_epochs:
+            return False  # a session reads only one stream
+        if math.isinf(trainer.num_training_batches):
+            return not others
     has_length = count_rows([loader]) is not None and math.isfinite(trainer.num_training_batches)
     return has_length and not others and trainer.num_training_batches == len(loader)
 

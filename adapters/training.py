@@ -24,10 +24,11 @@ from ..learner.checks.training_checks import sample_of
 from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
-from .batches import count_rows, is_stream, limit_prefetch, main_input, plain_batch_sampler, reseed_process
+from .batches import count_rows, is_datasets_stream, limit_prefetch, main_input, plain_batch_sampler, reseed_process
 from .learning_rate import RateWatch, follow_run
 from .parameters import placeholder_for, requiring_grad, without_optimizer
 from .shared_batches import MAX_INDICES, SharedBatches
+from .shared_stream import can_share_stream, share_stream
 
 
 def copy_number() -> int:
@@ -98,6 +99,7 @@ class Training:
         if options["steps"]:
             options.setdefault("start_fraction", min(1.0, resumed_step / options["steps"]))
         self._shared_batches: SharedBatches | None = None
+        self.shares_stream = False
         self._copy = copy_number()
         check_first_training(options["address"])
         unheld = without_optimizer(model, optimizer)
@@ -210,7 +212,7 @@ class Training:
 
     def compare_rows(self, loader: Any) -> None:
         """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
-        self._may_repeat_stream = self._has_shared_data and is_stream(loader)
+        self._may_repeat_stream = self._has_shared_data and is_datasets_stream(loader)
         if count_rows([loader]) and not isinstance(loader.dataset, IterableDataset):
             self.session.adapter.compare_rows(loader.dataset, loader)
 
@@ -229,6 +231,13 @@ class Training:
             limit_prefetch(loader, self._sampler_cleanup)
             self.session.adapter.declare_micro_batches(len(loader))
         return is_shared
+
+    def share_stream(self, loader: Any, accumulation: int, max_passes: int | None = None) -> None:
+        """Until close(), make `loader` read this learner's part of its stream if possible. Sets `shares_stream`."""
+        self.shares_stream = self._may_share_rows and self.active and can_share_stream(loader)
+        if self.shares_stream:
+            self._may_repeat_stream = False
+            share_stream(self.session, loader, self.cleanup, accumulation, max_passes)
 
     def _share_shuffled_rows(self, loader: Any) -> bool:
         """Replace a sampler that only shuffles. Unlike listed batches, this is exact for unequal batch sizes."""
@@ -282,7 +291,8 @@ class Training:
         if not self._has_scheduler:
             self.session.learning_rate(lambda _: 1.0)  # or the session would warn that a schedule is cut off
         # Assigned batches are not duplicates, although a sampler that does not shuffle repeats them in each epoch.
-        self.session.step(tokens=tokens, loss=loss, batch=main_input(batch) if self._shared_batches is None else None)
+        is_assigned = self.shares_stream or self._shared_batches is not None
+        self.session.step(tokens=tokens, loss=loss, batch=None if is_assigned else main_input(batch))
         self.set_rates()
         if self._may_repeat_stream and self.session.run_metrics.get("diloco/contributors", 0) > 1:
             self._may_repeat_stream = False
@@ -353,6 +363,8 @@ class Training:
 
 def can_share_rows(loader: Any) -> bool:
     """Whether the run can probably assign the rows of this loader, as far as that is known before joining."""
+    if can_share_stream(loader):
+        return True
     base = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
     world_size = distributed.get_world_size() if distributed.is_initialized() else 1
     return bool(count_rows([loader])) and (plain_batch_sampler(loader, world_size) is not None or _can_list(base))
@@ -406,8 +418,8 @@ _UNTRAINED = (
     "optimizer before training, or set requires_grad=False"
 )
 _STREAM = (
-    "the run cannot divide a stream, so the learners read it independently, may repeat each other's rows, and end no "
-    "sooner; load the dataset without streaming, or give each learner its own shard and pass --private-data"
+    "the run does not divide this stream, so the learners may repeat each other's rows, and end no sooner; use one "
+    "ordinary DataLoader and leave share_rows on, or give each learner its own shard and pass --private-data"
 )
 _ONE_CALL = "a run covers one call to train() or fit(), so start a separate run for each stage or fold"
 _RESUME_LOCAL = "if this learner has trained before, resume it from its own checkpoint"

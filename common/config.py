@@ -428,6 +428,8 @@ class ScriptLength(NamedTuple):
     """Micro-batches per optimizer step, if the script can take fewer on request; otherwise 1."""
     share_steps: bool = False
     """Whether a length in steps stands for an amount of data, as a Trainer's `max_steps` does."""
+    global_batch_size: int = 0
+    """The data in one whole step, in any unit. It compares the learners' steps if `epochs_per_step` is unknown."""
 
     def passes_per_step(self, learners: int) -> float:
         return self.epochs_per_step * (learners if self.shared_data else 1)

@@ -13,10 +13,11 @@ accumulation of 2 by two, and have a step divisor of four. If that leaves too fe
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from .config import MAX_DATASET_SIZE, Compensation, ScriptLength
+from .config import ENDLESS_STEPS, MAX_DATASET_SIZE, Compensation, ScriptLength
 
 Range = tuple[int, int]
 """A half-open range [start, stop) of positions in the sequence of all epochs' rows."""
@@ -73,6 +74,10 @@ class Job(NamedTuple):
     """Whether the learners take `steps` steps however many they are, on more rows if necessary."""
     start_fraction: float = 0.0
     """The part of the job that a script's checkpoint had completed before the run began."""
+    has_epochs: bool = True
+    """False if the length of an epoch is unknown, as for a stream. The whole job then counts as one epoch."""
+    global_batch_size: int = 0
+    """The first learner's `ScriptLength.global_batch_size`."""
 
     @classmethod
     def of(cls, length: ScriptLength, compensation: Compensation) -> Job | None:
@@ -84,13 +89,22 @@ class Job(NamedTuple):
         is_amount_of_data = length.in_epochs or (length.share_steps and compensation != "off")
         rows = length.dataset_size
         epochs = length.steps * length.epochs_per_step
-        if not (length.shared_data and epochs > 0 and is_amount_of_data and can_end_sooner):
+        has_length = epochs > 0 or 0 < length.steps < ENDLESS_STEPS
+        if not (length.shared_data and has_length and is_amount_of_data and can_end_sooner):
             return None
         total = round_up(epochs * rows)
         if not length.steps <= total <= MAX_DATASET_SIZE:  # the size is unknown, or is in a unit such as gigabytes
             rows = 0
             total = NOMINAL_BATCH * length.steps
-        return cls(rows, epochs, total, length.steps, accumulation_steps, keeps_steps)
+        job = cls(rows, epochs, total, length.steps, accumulation_steps, keeps_steps)
+        return job if epochs else job._replace(epochs=1.0, has_epochs=False, global_batch_size=length.global_batch_size)
+
+    def epochs_per_step(self, length: ScriptLength) -> float:
+        """Return the part of the job's epoch in one whole step of a learner's script, or 0 if it is unknown."""
+        if self.has_epochs:
+            return length.epochs_per_step
+        relative_batch = length.global_batch_size / self.global_batch_size if self.global_batch_size else 0.0
+        return relative_batch * self.epochs / self.steps
 
     def batch(self, epochs_per_step: float) -> float:
         """Return the mean rows in a script's whole batch, or in the first learner's if `epochs_per_step` is 0."""
@@ -134,7 +148,9 @@ class Job(NamedTuple):
 
     def describe(self, learners: int, compensation: Compensation) -> str:
         """Describe the run's length for the user, if this many learners share these epochs."""
-        work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({self.steps} steps)"
+        work = f"{self.steps} steps"
+        if self.has_epochs:
+            work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({work})"
         steps = self.global_steps(learners, compensation)
         epoch_factor = self.epoch_factor(self.step_divisor(learners), compensation)
         divides_batch = self.accumulation_steps > 1
@@ -157,7 +173,9 @@ class Job(NamedTuple):
             return f"{text}; more than {self.accumulation_steps} learners train on more data, but end no sooner"
         if compensation != "off" and (divides_steps or not divides_batch):
             text += "; to make up for the fewer steps, the learning rate then decays later"
-            if epoch_factor > 1:
+            if epoch_factor > 1 and not self.has_epochs:
+                text += f", and they train on up to {epoch_factor:.3g} times the script's data, which takes longer"
+            elif epoch_factor > 1:
                 text += (
                     f", and they make up to {epoch_factor * self.epochs:.3g} passes over the data, which takes longer "
                     "and can overfit"
@@ -230,7 +248,14 @@ def split(ranges: Iterable[Range], count: int) -> tuple[list[Range], list[Range]
 
 def without(ranges: Sequence[Range], removed: Iterable[Range]) -> list[Range]:
     """Return the positions of `ranges` that are not in `removed`, in their original order."""
-    for low, high in removed:
-        parts = (part for start, stop in ranges for part in ((start, min(stop, low)), (max(start, high), stop)))
-        ranges = [(start, stop) for start, stop in parts if start < stop]
-    return list(ranges)
+    holes = joined(sorted(removed))
+    rest = []
+    for start, stop in ranges:
+        position = start
+        index = bisect_right(holes, start, key=lambda hole: hole[1])
+        while index < len(holes) and holes[index][0] < stop:
+            rest.append((position, holes[index][0]))
+            position = holes[index][1]
+            index += 1
+        rest.append((position, stop))
+    return [(start, stop) for start, stop in rest if start < stop]

@@ -26,6 +26,7 @@ LEARNER_WARNINGS = {
     "rows_not_shared": "Rows are repeated and missed",
     "stream_not_shared": "Learners read the same stream",
     "schedule_is_local": "The scheduler does not follow the run",
+    "slow_skipping": "Skipping batches takes much time",
     "steps_skipped": "Many steps were skipped",
     "weights_replaced": "Loaded weights were discarded",
 }
@@ -34,12 +35,14 @@ LEARNER_WARNINGS = {
 MODEL_WARNINGS = LEARNER_WARNINGS | {
     "checkpoint_ahead": "A checkpoint's progress was discarded",
     "data_differs": "The learners have different data",
+    "data_repeated": "Part of the data was read again",
     "dataset_size_differs": "The datasets differ in size",
     "duplicate_batches": "Work is duplicated",
     "order_differs": "The learners order the rows differently",
     "outlier": "A former learner was an outlier",
     "rows_differ": "The learners have different rows",
     "short_job": "The job is short",
+    "streams_differ": "The learners have different streams",
     "zero_deltas": "Steps did not change the model",
 }
 """The titles of all stored warnings: those that learners send, and those that the syncer finds."""

@@ -53,11 +53,11 @@ class RunEvents:
                 case "left_before_start":
                     self.external_learners.discard(name)
                     notes.append(str(event.get("message")))
-                case "data_differs" | "rows_differ":
+                case "data_differs" | "rows_differ" | "streams_differ" | "data_repeated":
                     notes.append(f"warning: {event.get('message')}")
                 case "left" | "lost":
                     self.external_learners.discard(name)
-                case "awaiting_learners" | "run_length" | "checkpoint_resumed" | "dataset_size_differs":
+                case "awaiting_learners" | "run_length" | "data_plan" | "checkpoint_resumed" | "dataset_size_differs":
                     notes.append(f"note: {event.get('message')}")
         return notes
 

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sized
-from typing import TypeVar
+import zlib
+from collections.abc import Callable, Collection, Iterable, Sized
+from typing import Literal, TypeVar
 
 from torch import Tensor, distributed
 
+from ..common.config import RunSettings
+from ..common.errors import SettingError
 from .checks.model_warnings import ModelWarnings
 from .checks.row_sample import sample_rows
 from .checks.shared_epochs import SharingCheck
 from .checks.step_checks import StepChecks
 from .net.link import SessionLink
+from .shard_cursor import ShardCursor
+from .shard_reader import ShardReader
 from .state.lockstep import Lockstep
 from .state.row_queue import RowQueue
 from .step_recorder import StepRecorder
@@ -28,13 +33,25 @@ class AdapterInterface:
     Attributes:
         rows: The rows that the run has assigned to this learner, and its share of the batch.
         warnings: Sends warnings to the log and to the run's summary.
+        rank: This process's rank among the learner's `world_size` processes.
     """
 
     def __init__(
-        self, link: SessionLink, lockstep: Lockstep, checks: StepChecks, sharing: SharingCheck, recorder: StepRecorder
+        self,
+        link: SessionLink,
+        lockstep: Lockstep,
+        checks: StepChecks,
+        sharing: SharingCheck,
+        recorder: StepRecorder,
+        *,
+        settings: RunSettings,
     ) -> None:
         self.rows: RowQueue = link.mailbox.rows
         self.warnings: ModelWarnings = checks.warnings
+        self.rank = 0 if lockstep.group is None else lockstep.group.rank()
+        self.world_size = 1 if lockstep.group is None else lockstep.group.size()
+        self._settings = settings
+        self._reads_shards = False
         self._link = link
         self._lockstep = lockstep
         self._checks = checks
@@ -70,6 +87,49 @@ class AdapterInterface:
             self._link.mailbox.metrics.put_row_sample(sample)
             self._link.wake()
         self._recorder.timer.leave_out_wait(self._link.now() - began_at)
+
+    def shard_cursor(self, shards: int, open_shard: Callable[[int, int], Iterable[T]], batch: int) -> ShardCursor[T]:
+        """Return a cursor for read_shards(). See `ShardCursor` for the arguments."""
+        return ShardCursor(shards, open_shard, batch, self._link.now)
+
+    def read_shards(
+        self,
+        cursor: ShardCursor[T],
+        *,
+        ranks: Literal["split", "same", "first"],
+        batches_per_step: int,
+        max_passes: int | None,
+        checksum: int | None = None,
+    ) -> ShardReader[T]:
+        """Return an iterator over the batches that the run assigns to this process. See Session.shards().
+
+        Args:
+            cursor: Reads the corpus.
+            ranks: Whether the data-parallel ranks "split" the corpus, each read the "same" positions of a stream of
+                their own, or only the "first" reads. In that case, no other rank calls this method.
+            batches_per_step: The cursor's batches in a step of the script alone, to find the place of a checkpoint.
+            max_passes: As for Session.shards().
+            checksum: Identifies the corpus. With it, the cursor takes over the run's number of shards.
+        """
+        if self._reads_shards:
+            raise SettingError("a session reads one corpus; call shards() once, before the loop, for the training data")
+        self._reads_shards = True
+        self._sharing.uses_sampler = True
+        me = self._link.me
+        reader = ShardReader(
+            cursor,
+            self._link,
+            Lockstep(self._link.mailbox) if ranks == "first" else self._lockstep,
+            stream=checksum or zlib.crc32((me.data_hash if me.shares_data else me.name).encode()),
+            reader=self._lockstep.data_rank if ranks == "split" else 0,
+            max_passes=max_passes,
+            timer=self._recorder.timer,
+            warnings=self.warnings,
+        )
+        script_steps = self.rows.assignment.job.steps if self.rows.assignment else self._settings.steps
+        trained_steps = round(script_steps * self._settings.start_step / self._settings.steps)
+        reader.start(trained_steps * batches_per_step, adopts_shards=checksum is not None)
+        return reader
 
     def declare_sampler(self, checksum: int) -> None:
         """Declare that the adapter draws from `rows` itself, in place of Session.sampler().

@@ -43,6 +43,7 @@ def script_length(
     loss_should_fall: bool | None = None,
     accumulation_steps: int = 1,
     share_steps: bool = False,
+    global_batch_size: int | None = None,
 ) -> ScriptLength:
     """Work out from the arguments of join() how long the script would train alone, for the syncer to size the run.
 
@@ -58,6 +59,9 @@ def script_length(
             f"dataset_size must be a number from 1 to 2^53, such as len(dataset), not {dataset_size!r}; pass None if "
             "it is unknown"
         )
+    is_valid_batch = isinstance(global_batch_size, Real) and 1 <= global_batch_size <= MAX_DATASET_SIZE
+    if global_batch_size is not None and not is_valid_batch:
+        raise SettingError(f"global_batch_size must be a number from 1 to 2^53, or None, not {global_batch_size!r}")
     if not (isinstance(accumulation_steps, Integral) and 1 <= accumulation_steps <= MAX_ACCUMULATION_STEPS):
         raise SettingError(f"accumulation_steps must be a whole number from 1 to 2^32, not {accumulation_steps!r}")
     if steps:
@@ -81,6 +85,7 @@ def script_length(
         None if loss_should_fall is None else bool(loss_should_fall),
         int(accumulation_steps),
         bool(share_steps),
+        round(global_batch_size or 0),
     )
 
 
@@ -152,6 +157,10 @@ def _compare_with_job(warnings: ModelWarnings, length: ScriptLength, job: Job, *
             "--private-data (shared_data=False) to all of them"
         )
         warnings.warn("dataset_size_differs", message)
+    elif not job.has_epochs:
+        if length.steps not in (0, job.steps):
+            message = f"this script has {length.steps} steps, but the run has {job.steps}; the run's length applies"
+            warnings.warn("length_differs", message)
     elif epochs and not math.isclose(epochs, job.epochs, rel_tol=0.01):
         message = (
             f"this script implies {epochs:.4g} epochs, but the run has {job.epochs:.4g}; the run's length applies, and "

@@ -23,13 +23,13 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from traceback import walk_tb
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -72,6 +72,7 @@ from .net.link import SessionLink
 from .open_sessions import open_sessions
 from .protocol.heartbeat import HURRY_SECONDS
 from .sampler import RunSampler
+from .shard_cursor import check_shards
 from .sigterm import SigtermHandler
 from .solo import SoloSession
 from .state.counters import Counters
@@ -83,6 +84,7 @@ from .tape import LearnerTape
 
 log = get_logger("learner")
 
+T = TypeVar("T")
 _REPLACED = (
     "these frozen parameters and buffers differed from the run's and were overwritten; load learner-specific values, "
     "such as an EMA teacher, after join()"
@@ -128,6 +130,7 @@ def join(
     start_fraction: float = 0.0,
     accumulation_steps: int = 1,
     share_steps: bool = False,
+    global_batch_size: int | None = None,
     shared_data: bool = True,
     dataset_size: int | None = None,
     data_hash: str = "",
@@ -189,7 +192,9 @@ def join(
         accumulation_steps: The number of micro-batches in each optimizer step when the script runs alone. Pass it only
             if the loop takes that number from Session.accumulation_steps(), so that learners can divide them.
         share_steps: If True, `steps` is treated like a Trainer's `max_steps`: as work that the learners share, so that
-            more of them finish sooner. Requires `steps_per_epoch`.
+            more of them finish sooner.
+        global_batch_size: With `share_steps`: the rows or tokens in one of the script's steps, over all of its ranks
+            and micro-batches. Pass it, or `steps_per_epoch`, if that number differs between learners.
         shared_data: Whether all learners draw from one dataset. If True, `epochs` counts their passes together, and
             deltas are weighted by their tokens. If False, they are weighted by `dataset_size`, and the starting learner
             with the largest dataset sets the run's length.
@@ -261,6 +266,7 @@ def join(
             loss_should_fall=loss_should_fall,
             accumulation_steps=accumulation_steps,
             share_steps=share_steps,
+            global_batch_size=global_batch_size,
         )
         start_fraction = checked_fraction(start_fraction)
         patterns = local_patterns(local)
@@ -392,7 +398,9 @@ class Session:
         )
         self._sharing = SharingCheck(self.name, self._warnings, is_first_rank=group is None or group.rank() == 0)
         self._recorder = StepRecorder(link, self._exchange.counters, self._checks)
-        self.adapter = AdapterInterface(link, self._lockstep, self._checks, self._sharing, self._recorder)
+        self.adapter = AdapterInterface(
+            link, self._lockstep, self._checks, self._sharing, self._recorder, settings=self.settings
+        )
         self._boundaries = BoundaryHandler(
             link,
             self._lockstep,
@@ -405,9 +413,10 @@ class Session:
         )
         rows = link.mailbox.rows
         length = link.me.length or ScriptLength()
-        rows.epochs_per_step = length.epochs_per_step
         rows.accumulation_steps = rows.mean_accumulation = length.accumulation_steps
         self._boundaries.start()
+        job = rows.assignment.job if rows.assignment else None
+        rows.epochs_per_step = job.epochs_per_step(length) if job else length.epochs_per_step
         adoption.adopted()
         self._recorder.start()
         if group is not None:
@@ -608,6 +617,53 @@ class Session:
             world_size=self.data_world_size if split_ranks else 1,
         )
 
+    @outcome.records_errors
+    def shards(
+        self,
+        num_shards: int,
+        open_shard: Callable[[int], Iterable[T]],
+        *,
+        batch_size: int = 1,
+        max_passes: int | None = None,
+    ) -> Iterator[T]:
+        """Return an iterator over this process's part of a corpus, so that all learners together read each batch once.
+
+        The run hands out the shards in order, to each data-parallel rank of each learner (arXiv 2604.21428, section 3).
+        It remembers what was read, so a learner that joins or restarts needs no saved position. Shards may have any
+        lengths. If there are too few, several ranks open the same one, and skip each other's batches. With private
+        data, the run keeps a position for each learner's name. See docs/train/pretraining.md.
+
+        Call this method once. In a mesh, all ranks call it, and take the same number of batches in the training thread.
+
+        Args:
+            num_shards: The number of shards, the same on all learners.
+            open_shard: Returns the batches of a shard, given its index from 0 to `num_shards - 1`: for example, a
+                generator or a DataLoader. They must end, and have the same order in every call and on every learner.
+            batch_size: The rows in each batch. Pass it if learners differ in that, so that one can continue another's
+                shard.
+            max_passes: The iterator ends after this many passes over the corpus; then call finish(). By default, it
+                starts over for as long as the loop continues, and the run warns about the repeated data.
+
+        Raises:
+            SettingError: An argument is invalid, or the run has a different number of shards. The iterator raises it
+                if all shards are empty, and passes on the errors of `open_shard`.
+
+        Examples:
+            ```python
+            with decoupled_diloco.join(model, optimizer, steps=20_000, share_steps=True) as session:
+                for batch in session.shards(len(files), lambda index: read_batches(files[index])):
+                    ...  # train, and leave the loop when session.step() returns False
+            ```
+        """
+        self._guard.check_may_train("shards()")
+        check_shards(num_shards, batch_size, max_passes)
+        return self.adapter.read_shards(
+            self.adapter.shard_cursor(int(num_shards), lambda index, _: open_shard(index), int(batch_size)),
+            ranks="split",
+            batches_per_step=self._link.mailbox.rows.accumulation_steps * self.data_world_size,
+            max_passes=max_passes,
+        )
+
     def accumulation_steps(self, batch_index: int = 0) -> int:
         """Return the number of micro-batches to accumulate in the current optimizer step. Divide the loss by it.
 
@@ -671,7 +727,7 @@ class Session:
 
     @property
     def shares_epochs(self) -> bool:
-        """Whether the run's length is in epochs over shared data, so that every learner brings its end closer."""
+        """Whether the learners share the run's epochs or steps, so that every learner brings its end closer."""
         return self._link.mailbox.rows.assignment is not None
 
     @property
@@ -717,7 +773,7 @@ class Session:
 
     @property
     def progress(self) -> Progress:
-        """The run's progress: `.step` of `.steps` global steps, and `.fraction` from 0 to 1.
+        """The run's progress: `.step` of `.steps` global steps, `.fraction` from 0 to 1, and all learners' `.tokens`.
 
         The value is extrapolated between the syncer's heartbeats. learning_rate() uses it, so that all learners
         follow the same schedule. Base your own schedule on `.fraction`, which also follows the run's `--max-time`.
@@ -759,13 +815,19 @@ class Session:
     def run_metrics(self) -> dict[str, float]:
         """Statistics of the run, to pass to a logger such as W&B or MLflow.
 
-        The keys are `diloco/step` (the global step), `diloco/merges` and `diloco/tokens` (this learner's). Once a merge
-        has arrived, `diloco/contributors` is the mean number of learners in each fragment's last merge, and
-        `diloco/participation` is the share of those merges that include this learner.
+        The keys are `diloco/step` (the global step), `diloco/merges`, `diloco/tokens` (this learner's, since join())
+        and `diloco/run_tokens` (all learners', since the start). Once a merge has arrived, `diloco/contributors` is the
+        mean number of learners in each fragment's last merge, and `diloco/participation` is the share of those merges
+        that include this learner.
         """
         self._guard.check("run_metrics")
-        step = self._progress_now().step
-        metrics: dict[str, float] = {"step": step, "merges": sum(self.versions), "tokens": self.tokens}
+        progress = self._progress_now()
+        metrics: dict[str, float] = {
+            "step": progress.step,
+            "merges": sum(self.versions),
+            "tokens": self.tokens,
+            "run_tokens": progress.tokens,
+        }
         if merges := [anchor for anchor in self._exchange.anchors if anchor.contributors]:
             metrics["contributors"] = fmean(len(each.contributors) for each in merges)
             metrics["participation"] = fmean(each.part_of(self._link.me.who) is not None for each in merges)

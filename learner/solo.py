@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sized
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
-from typing import Any
+from itertools import count, islice
+from typing import Any, TypeVar
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -18,10 +20,14 @@ from .local_state import STATE_KEYS
 from .mesh.topology import DataSplit
 from .model.optimizer_groups import Optimizers, as_list
 from .sampler import RunSampler
+from .shard_cursor import ALL_EMPTY, ShardCursor, check_shards
 from .state.timing import Progress
 
 log = get_logger("learner")
 
+T = TypeVar("T")
+MIN_SHARDS_PER_RANK = 4
+"""With fewer, all ranks read every shard, and take turns at its batches."""
 _NOT_RESTORED = "without a run, nothing restores the weights that belong to this state, so it is not loaded"
 
 
@@ -85,6 +91,26 @@ class SoloSession:
         rank, world_size = (self.data_rank, self.data_world_size) if split_ranks else (0, 1)
         return RunSampler(len(dataset), None, run_seed=0, own_seed=self.data_seed, rank=rank, world_size=world_size)
 
+    def shards(
+        self,
+        num_shards: int,
+        open_shard: Callable[[int], Iterable[T]],
+        *,
+        batch_size: int = 1,
+        max_passes: int | None = None,
+    ) -> Iterator[T]:
+        check_shards(num_shards, batch_size, max_passes)
+        rank = self.data_rank
+        ranks = self.data_world_size
+        # Ranks with shards of their own end a pass at different times, and no syncer evens that out.
+        has_own_shards = max_passes is None and num_shards >= MIN_SHARDS_PER_RANK * ranks
+        own = range(rank, num_shards, ranks) if has_own_shards else range(num_shards)
+        cursor = ShardCursor(len(own), lambda index, _: open_shard(own[index]), batch_size, time.monotonic)
+        batches = _read_passes(cursor, max_passes)
+        if not has_own_shards:
+            batches = (group[rank] for group in zip(*[batches] * ranks, strict=False))
+        return islice(batches, self.settings.start_step * self._accumulation_steps, None)
+
     def accumulation_steps(self, batch_index: int = 0) -> int:  # noqa: ARG002
         return self._accumulation_steps
 
@@ -93,7 +119,9 @@ class SoloSession:
 
     @property
     def progress(self) -> Progress:
-        return Progress(self.settings.start_step + self.local_steps, self.settings.steps)
+        return Progress(
+            self.settings.start_step + self.local_steps, self.settings.steps, tokens=self.tokens * self.data_world_size
+        )
 
     @property
     def total_steps(self) -> int:
@@ -101,7 +129,12 @@ class SoloSession:
 
     @property
     def run_metrics(self) -> dict[str, float]:
-        return {"diloco/step": self.progress.step, "diloco/merges": 0, "diloco/tokens": self.tokens}
+        return {
+            "diloco/step": self.progress.step,
+            "diloco/merges": 0,
+            "diloco/tokens": self.tokens,
+            "diloco/run_tokens": self.progress.tokens,
+        }
 
     def should_checkpoint(self) -> bool:
         every = self.settings.checkpoint_every
@@ -131,3 +164,12 @@ class SoloSession:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _read_passes(cursor: ShardCursor[T], max_passes: int | None) -> Iterator[T]:
+    yield from cursor.in_order(range((max_passes or 1) * cursor.shards))
+    if not cursor.counts.rows:
+        raise SettingError(ALL_EMPTY.format(cursor.shards))
+    if max_passes is None:
+        log.warning("data_repeated", message="the data has ended before the training, and is read again")
+        yield from cursor.in_order(count(cursor.shards))

@@ -82,5 +82,6 @@ class StepRecorder:
                 awaits_rows,
                 self.scales_lr,
                 self._checks.optimizers.peak_lr,
+                self.losses.first.checksum if self._link.me.shares_data else 0,
             )
         )

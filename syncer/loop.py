@@ -321,6 +321,8 @@ class Syncer:
             data_hash=self.config.data_hash,
         )
         rounds = Rounds(model.settings, sizes, term, tape)
+        if self.startup.initial_streams is not None:
+            rounds.continue_streams(self.startup.initial_streams)
         now = self.clock.now()
         real = time.monotonic()
         core = SyncerCore(leader, rounds, store, now, wal=wal, unix_offset=time.time() - real)

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 from ..common.config import SyncerConfig
 from ..common.errors import LOST_STORAGE_ADVICE, DilocoError, SettingError, Superseded
@@ -37,6 +38,7 @@ class Startup:
     Attributes:
         config: After `restore`, it has the run's current length.
         run_has_finished: The leader finished the run while this syncer was a spare.
+        initial_streams: What the run that --init names had read at that step (`SharedStreams.to_json`), if known.
     """
 
     def __init__(
@@ -49,6 +51,7 @@ class Startup:
     ) -> None:
         self.config = config
         self.run_has_finished = False
+        self.initial_streams: dict[str, Any] | None = None
         self._checkpoints = checkpoints
         self._log = checkpoints.log
         self._listener = Listener(transport, telemetry.log)
@@ -175,6 +178,7 @@ class Startup:
                 restored = read_kept(storage, origin.setup.settings, model)
             file = RunFolder(config.directory.parent).initial_model
             save_model(restored.state, file)
+            self.initial_streams = restored.bookkeeping["rounds"]["streams"] if restored.bookkeeping else None
             self.config = replace(config, init=file)
         elif config.init is not None:
             check_model_file(config.init)

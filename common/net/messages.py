@@ -19,13 +19,22 @@ from ..config import (
     MAX_TENSORS,
     NAME_PATTERN,
 )
+from ..data_shards import (
+    MAX_POSITION,
+    MAX_READERS,
+    MAX_SHARDS,
+    RANGES_PER_READER,
+    AssignedShards,
+    ReadCounts,
+    ShardReport,
+)
 from ..epochs import ASSIGNED_RANGES, REPORTED_RANGES, AssignedRows, Job, JobState, Range
 from ..errors import Malformed
 from ..hardware import ALL_CORES, Hardware
 from ..model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 25
+PROTOCOL = 26
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -205,11 +214,14 @@ def _record(cls: Callable[..., Any], *inner: Check) -> Check:
     return lambda value: cls(*as_tuple(value))
 
 
-def _range(value: Any) -> Range:
-    start, stop = _tuple(_count, _count)(value)
-    if start >= stop:
-        raise ValueError("must be ranges that are not empty")
-    return start, stop
+def _range_of(position: Check) -> Check:
+    def check(value: Any) -> Range:
+        start, stop = _tuple(position, position)(value)
+        if start >= stop:
+            raise ValueError("must be ranges that are not empty")
+        return start, stop
+
+    return check
 
 
 def _scalars(limit: int) -> Check:
@@ -249,6 +261,22 @@ _incarnation = _whole(1)
 _digest = _text(64)
 _seconds = _real(0, MAX_SECONDS)
 _column = _tuple(_text(64), _list(_or_none(_real(-(2**16), 2**16)), SAMPLED_ROWS))
+_range = _range_of(_count)
+_position = _whole(0, MAX_POSITION)
+_shards = _whole(1, MAX_SHARDS)
+_job = _record(
+    Job, _count, _real(math.ulp(0), math.inf), _whole(1), _whole(1), _whole(1), _flag, _real(0, 1), _flag, _count
+)
+_shard_report = _record(
+    ShardReport,
+    _count,
+    _shards,
+    _list(_position, MAX_READERS),
+    _list(_range_of(_position), RANGES_PER_READER * MAX_READERS),
+    _record(ReadCounts, _count, _count, _count, _count),
+)
+_reader_ranges = _list(_list(_range_of(_position), ASSIGNED_RANGES), MAX_READERS)
+_assigned_shards = _record(AssignedShards, _name, _incarnation, _shards, _flag, _reader_ranges, _count, _whole(1))
 
 
 def _f(check: Check, **more: Any) -> Any:
@@ -372,12 +400,7 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     """Number of learners at the start of the run; 0 until then."""
     pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     """The learner that sets the run's clock, if any: each of its optimizer steps counts as one global step."""
-    job: Job | None = _f(
-        _or_none(
-            _record(Job, _count, _real(math.ulp(0), math.inf), _whole(1), _whole(1), _whole(1), _flag, _real(0, 1))
-        ),
-        default=None,
-    )
+    job: Job | None = _f(_or_none(_job), default=None)
     job_state: JobState | None = _f(_or_none(_record(JobState, _count, _count, _real(1), _real(1))), default=None)
     assignments: tuple[AssignedRows, ...] = _f(
         _list(
@@ -389,6 +412,10 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
         default=(),
     )
     """If the learners share epochs (`job`): the dataset rows that each learner is to train on next."""
+    shards: tuple[AssignedShards, ...] = _f(_list(_assigned_shards, 10_000), default=())
+    """For each learner that reads shards or a stream: the part that it is to read next."""
+    tokens: int = _f(_count, default=0)
+    """The tokens that all learners have reported since the start of the run."""
     ended_early: str = _f(_text(200), default="")
     """Why the run ends before its planned last step; empty if it does not."""
     time_budget: TimeBudget | None = _f(
@@ -466,6 +493,7 @@ class Hello(Identified, kind="hello"):
     dataset_size: int = _f(_whole(0, MAX_DATASET_SIZE), default=0)
     accumulation_steps: int = _f(_whole(1, MAX_ACCUMULATION_STEPS), default=1)
     share_steps: bool = _f(_flag, default=False)
+    global_batch_size: int = _f(_count, default=0)
     loss_should_fall: bool | None = _f(_or_none(_flag), default=None)
     """Whether a lower training loss means a better model; None if unknown. The fields from `steps` to here are those of
     `ScriptLength`."""
@@ -562,6 +590,10 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """The fragments with unmerged work, while the learner waits for the final model; None while it trains."""
     batches: tuple[int, ...] = _f(_list(_whole(0, 2**32 - 1), FINGERPRINTED_BATCHES), default=())
     """Fingerprints of the learner's first batches, which reveal learners that train on identical batches."""
+    first_losses: int = _f(_count, default=0)
+    """A checksum of the learner's first losses, which serves the same purpose; 0 = none."""
+    shards: ShardReport | None = _f(_or_none(_shard_report), default=None)
+    """What the learner has read, if the run divides its shards or its stream."""
     trained: tuple[Range, ...] = _f(_list(_range, REPORTED_RANGES), default=())
     """The most recent ranges of assigned dataset rows that the learner has trained on."""
     order: int = _f(_count, default=0)

@@ -117,6 +117,11 @@ def _reopen_files() -> None:
                 os.dup2(own.fileno(), descriptor)
 
 
+def row_checksum(row: Any) -> int:
+    """Return a checksum of the text and the numbers in a row of a stream."""
+    return zlib.crc32(repr(_fingerprints(row)).encode())
+
+
 def _fingerprints(row: Any) -> dict[str, float]:
     columns = islice(_columns(row, "row"), 4 * SAMPLED_COLUMNS)
     return {name: number for name, value in columns if (number := _fingerprint(value)) is not None}

@@ -18,7 +18,7 @@ _NOT_SCALED = (
 )
 _NOT_SHARED = (
     "this learner chooses its rows independently of the others, so an epoch repeats some rows and misses others (a "
-    "quarter with two learners); to visit every row, use session.sampler()"
+    "quarter with two learners); to visit every row, use session.sampler() or session.shards()"
 )
 _MISCOUNTED = (
     "steps_per_epoch implies {:.4g} rows per step, but the loader draws a very different number, so the run's length "

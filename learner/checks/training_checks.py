@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -21,7 +22,34 @@ from ..model.tensors import own_part
 
 SAMPLE = 1024
 """Number of elements that are sampled from a tensor to check whether its values have changed."""
+LOSS_CHANGE = 1e-4
+COMPARED_LOSSES = 3
+COMPARED_COARSE_LOSSES = 12
+"""Learners compare this many losses that differ by LOSS_CHANGE. Those in a 16-bit dtype often agree by chance."""
 PENDING_LOSSES = 4
+
+
+class FirstLosses:
+    """Computes a checksum of a learner's first losses, which is equal for learners that train on the same batches.
+
+    Learners start from the same weights, so their losses stay equal until the first merge. A loss may also be equal on
+    any data, as with an output layer of zeros, and stay so early in a warm-up. So only losses that have moved count.
+
+    Attributes:
+        checksum: 0 until the losses are unlikely to be equal by chance.
+    """
+
+    def __init__(self) -> None:
+        self.checksum = 0
+        self._losses: list[float] = []
+
+    def add(self, loss: float) -> None:
+        if self.checksum or any(math.isclose(loss, each, rel_tol=LOSS_CHANGE) for each in self._losses):
+            return
+        self._losses.append(loss)
+        is_coarse = all((math.frexp(each)[0] * 2**16).is_integer() for each in self._losses)
+        if len(self._losses) >= (COMPARED_COARSE_LOSSES if is_coarse else COMPARED_LOSSES):
+            self.checksum = zlib.crc32(repr(self._losses).encode())
 
 
 class LossWatch:
@@ -30,6 +58,7 @@ class LossWatch:
     def __init__(self) -> None:
         self.value: float | None = None
         """The latest finite loss, or None if there has been none."""
+        self.first = FirstLosses()
         self._pending: deque[tuple[Events, Tensor]] = deque()
 
     def take(self, loss: float | Tensor | None) -> bool:
@@ -56,6 +85,7 @@ class LossWatch:
     def _note(self, value: float) -> bool:
         if math.isfinite(value):
             self.value = value
+            self.first.add(value)
         return math.isfinite(value)
 
     def _arrived(self) -> bool:

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import astuple
-from typing import Any
+from typing import Any, TypeVar
 
 from torch import distributed
 
-from ...common.errors import DilocoError, PeerLost
+from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.log import get_logger
 from ...common.net.messages import Call
 from ..protocol.heartbeat import LEAVE_SECONDS
@@ -39,6 +39,8 @@ _FINISHES_ALONE = (
     "this rank has called finish() or stop_run() and waits for the others, which may be blocked in a collective; all "
     "ranks must take the same number of steps, or train under DDP's model.join()"
 )
+_READS_ALONE = "all ranks must take the same number of batches from shards() between two calls to step()"
+T = TypeVar("T")
 Report = Mapping[str, Any]
 """The message that each rank sends to rank 0 in session.step(): its tokens and state, or an error."""
 Decision = dict[str, Any]
@@ -58,6 +60,7 @@ class MeshLockstep(Lockstep):
         self.group = group
         self.data_rank, self.data_world_size = split
         self._streams = streams
+        self._thread = threading.current_thread()
         self._in_exchange = False
         self._progress = Progress(0.0, 0)
         """The run's progress as of the last session.step(), so that all ranks compute the same learning rate."""
@@ -79,6 +82,11 @@ class MeshLockstep(Lockstep):
         except DilocoError as common:
             return common
         return error
+
+    def agree_on_data(self, state: Any, decide: Callable[[Sequence[Any]], Any]) -> Any:
+        if threading.current_thread() is not self._thread:  # its messages would mix with those of step()
+            raise SettingError("a learner of several ranks must iterate over shards() in the thread that called join()")
+        return self._exclusively(lambda: self._agree_on_data(state, decide))
 
     def agree_to_finish(self) -> None:
         # Only a warning, because another rank may be saving a checkpoint.
@@ -113,6 +121,9 @@ class MeshLockstep(Lockstep):
         return {"tokens": tokens, "finite": finite, "leaves": leaves, "preempted": self._mailbox.must_leave}
 
     def _exchange(self, report: Report, timeout_seconds: float) -> Boundary:
+        return self._exclusively(lambda: self._agree(report, timeout_seconds))
+
+    def _exclusively(self, exchange: Callable[[], T]) -> T:
         if self._in_exchange:  # a signal handler calls the session, or has raised an exception
             raise DilocoError(
                 "a call of this session was interrupted, so the processes of this learner may hold different weights; "
@@ -120,7 +131,7 @@ class MeshLockstep(Lockstep):
             )
         self._in_exchange = True
         try:
-            boundary = self._agree(report, timeout_seconds)
+            result = exchange()
         except DilocoError:
             self._in_exchange = False
             raise
@@ -128,10 +139,13 @@ class MeshLockstep(Lockstep):
             self._close_streams()  # the next message would be mistaken for the reply to a different request
             raise
         self._in_exchange = False
-        return boundary
+        return result
 
     def _agree(self, report: Report, timeout_seconds: float) -> Boundary:
         """Report this rank's step, and return rank 0's decision on which fragments all ranks now load and upload."""
+        raise NotImplementedError
+
+    def _agree_on_data(self, state: Any, decide: Callable[[Sequence[Any]], Any]) -> Any:
         raise NotImplementedError
 
     def _close_streams(self) -> None:
@@ -159,20 +173,35 @@ class RankZeroLockstep(MeshLockstep):
         """Consecutive steps in which some rank had no data."""
 
     def _agree(self, report: Report, timeout_seconds: float) -> Boundary:
-        try:
+        with self._sharing_errors():
             boundary = self._decide([report, *self._receive_reports(timeout_seconds)])
             self._progress = self._mailbox.progress(time.monotonic())
             decision = self._encode(boundary)
             for other in self._streams:
                 other.send(decision)
+        self._calls_sent = boundary.calls
+        self._mailbox.release_older_versions(boundary.arrivals)
+        return boundary
+
+    def _agree_on_data(self, state: Any, decide: Callable[[Sequence[Any]], Any]) -> Any:
+        with self._sharing_errors():
+            reports: list[Report] = [{"data": state}, *self._receive_reports(STEP_SECONDS)]
+            _check_reports(reports)
+            decision = decide([report["data"] for report in reports])
+            for other in self._streams:
+                other.send({"data": decision})
+        return decision
+
+    @contextmanager
+    def _sharing_errors(self) -> Iterator[None]:
+        """Send an error to the other ranks, in place of the decision that they wait for."""
+        try:
+            yield
         except DilocoError as error:
             for other in self._streams:
                 with suppress(PeerLost):
                     other.send({"error": packed(error)})
             raise
-        self._calls_sent = boundary.calls
-        self._mailbox.release_older_versions(boundary.arrivals)
-        return boundary
 
     def _receive_reports(self, timeout_seconds: float) -> list[Report]:
         reports = []
@@ -186,8 +215,7 @@ class RankZeroLockstep(MeshLockstep):
         return reports
 
     def _decide(self, reports: Sequence[Report]) -> Boundary:
-        if (error := common_error(reports)) is not None:
-            raise error
+        _check_reports(reports)
         if not all(report["finite"] for report in reports):
             self._mailbox.report_nonfinite()
         # Tensor-parallel ranks train on the same batch, and each of them reports all of its tokens.
@@ -244,15 +272,22 @@ class OtherRankLockstep(MeshLockstep):
         self._open_calls: tuple[Call, ...] = ()
         """The syncer's open requests for deltas. Cached, because rank 0 sends them only when they change."""
 
-    def _agree(self, report: Report, timeout_seconds: float) -> Boundary:
+    def _ask(self, report: Report, timeout_seconds: float) -> Decision:
         (rank_zero,) = self._streams
         if self._mailbox.failure is not None and "error" not in report:
             report = {"error": packed(self._mailbox.failure)}
         with suppress(PeerLost):  # rank 0's reason for exiting may still be waiting to be read
             rank_zero.send(report)
-        decision = rank_zero.receive(timeout_seconds)
+        decision: Decision = rank_zero.receive(timeout_seconds)
         if "error" in decision:
             raise unpacked(decision["error"])
+        return decision
+
+    def _agree_on_data(self, state: Any, decide: Callable[[Sequence[Any]], Any]) -> Any:  # noqa: ARG002
+        return self._ask({"data": state}, STEP_SECONDS)["data"]
+
+    def _agree(self, report: Report, timeout_seconds: float) -> Boundary:
+        decision = self._ask(report, timeout_seconds)
         self._progress = Progress(*decision["progress"])
         # Repeat what rank 0's mailbox has done, so that all ranks draw the same rows.
         if "assignment" in decision:
@@ -282,3 +317,11 @@ class OtherRankLockstep(MeshLockstep):
             run_stopped=decision["run_stopped"],
             capture_room=decision["capture_room"],
         )
+
+
+def _check_reports(reports: Sequence[Report]) -> None:
+    """Raise a rank's error, or SettingError if only some ranks ask for a batch."""
+    if (error := common_error(reports)) is not None:
+        raise error
+    if len({"data" in report for report in reports}) > 1:
+        raise SettingError(_READS_ALONE)

@@ -221,6 +221,9 @@ class LearnerCore:
         self._contact.receive(heartbeat, now)
         self.mailbox.post_heartbeat(heartbeat, now, is_pacer=heartbeat.pacer == self.me.who)
         self.mailbox.post_assignment(Assignment.of(heartbeat, self.me.who))
+        for assigned in heartbeat.shards:
+            if (assigned.name, assigned.incarnation) == self.me.who:
+                self.mailbox.post_assigned_shards(assigned, now)
         if heartbeat.term > self.term:
             self.mailbox.metrics.resend()
         if self.phase is LearnerPhase.FINISHED:

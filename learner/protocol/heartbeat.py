@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from ...common.config import HEARTBEAT_SECONDS
+from ...common.data_shards import ShardReport
 from ...common.log import get_logger
 from ...common.net.messages import (
     GOODBYE_REASONS,
@@ -76,6 +77,7 @@ class HeartbeatReporter:
         self._metrics_due = 0.0
         self._metrics_sent = 0
         self._remaining: tuple[int, ...] | None = None
+        self._urgent_shard_report: ShardReport | None = None
 
     def begin(self, *, is_member: bool) -> None:
         """Start reporting after admission. Observers, and learners that join a finished run, send no heartbeats."""
@@ -101,6 +103,9 @@ class HeartbeatReporter:
         if status is not None and status.remaining != self._remaining:
             self._remaining = status.remaining
             self._due = now  # the end of the run may be waiting for this
+        if self._mailbox.awaits_shards and self._mailbox.shard_report != self._urgent_shard_report:
+            self._urgent_shard_report = self._mailbox.shard_report
+            self._due = now
         if now >= self._due:
             self._due = now + HEARTBEAT_SECONDS
             # Read first, so that the heartbeat that precedes a Stop includes the learner's last step.
@@ -174,6 +179,8 @@ class HeartbeatReporter:
             t=_count(global_step),
             remaining=status.remaining,
             batches=status.batches,
+            first_losses=status.first_losses,
+            shards=self._mailbox.shard_report,
             trained=status.trained,
             order=self._mailbox.rows.order,
             awaits_rows=status.awaits_rows,

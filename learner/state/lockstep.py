@@ -6,7 +6,8 @@ the ranks of a mesh agree.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import torch
 
@@ -45,6 +46,10 @@ class Lockstep:
     def share_error(self, error: DilocoError) -> DilocoError:
         """Return the error to raise. The mesh overrides this to make all ranks raise the same error."""
         return error
+
+    def agree_on_data(self, state: Any, decide: Callable[[Sequence[Any]], Any]) -> Any:
+        """Return `decide` of all ranks' `state`. The mesh calls it on rank 0, and turns named tuples into tuples."""
+        return decide([state])
 
     def agree_to_finish(self) -> None:
         """Do nothing. The mesh overrides this to wait until all ranks have stopped training."""

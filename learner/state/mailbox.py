@@ -17,12 +17,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from torch import Tensor
 
 from ...common.config import RunSettings, TaskSettings
+from ...common.data_shards import AssignedShards, ShardReport
 from ...common.epochs import Range
 from ...common.errors import DilocoError
 from ...common.net.messages import Call, SyncerHeartbeat, Who
@@ -129,6 +130,7 @@ class TrainingStatus(NamedTuple):
     awaits_rows: bool = False
     scales_lr: bool = False
     peak_lr: float = 0.0
+    first_losses: int = 0
 
 
 class Boundary(NamedTuple):
@@ -192,7 +194,12 @@ class Mailbox:
         self.connection = ConnectionReport()
         self.run_stopped = False
         """Whether the syncer has asked this learner to leave, because the run was stopped."""
+        self.assigned_shards: tuple[AssignedShards | None, float] = None, 0.0
+        """The newest assignment of data shards, and when it arrived."""
         # written by the training thread
+        self.shard_report: ShardReport | None = None
+        self.awaits_shards = False
+        """Whether training waits until the syncer has answered `shard_report`."""
         self.status: TrainingStatus | None = None
         """The training thread's counters and timings at the last session.step(); None until the join completes."""
         self.preempted_at: float | None = None
@@ -260,6 +267,9 @@ class Mailbox:
         """Post the dataset rows that the syncer has assigned to this learner, effective at the next session.step()."""
         with self._changed:
             self._assignment = assignment
+
+    def post_assigned_shards(self, assigned: AssignedShards, now: float) -> None:
+        self.assigned_shards = assigned, now
 
     def note_merge(self, t: int, now: float) -> None:
         with self._changed:
@@ -370,7 +380,13 @@ class Mailbox:
     def progress(self, now: float) -> Progress:
         with self._changed:
             progress = self._clock.progress(now)
-            return progress if self._clock.is_over else self.rows.refine(progress)
+            if not self._clock.is_over:
+                progress = self.rows.refine(progress)
+            return replace(progress, tokens=self.heartbeat.tokens) if self.heartbeat else progress
+
+    def post_shard_report(self, report: ShardReport, *, is_waiting: bool) -> None:
+        self.shard_report = report
+        self.awaits_shards = is_waiting
 
     def post_status(self, status: TrainingStatus) -> None:
         with self._changed:

@@ -41,6 +41,8 @@ class Progress:
     """With --max-time: the global step that the run would have to be at to take all of its steps in time."""
     start_fraction: float = 0.0
     """If the learners share epochs: the `fraction` of the script's checkpoint from which the run has started."""
+    tokens: int = 0
+    """The tokens that all learners have trained on in this run, as of the syncer's latest heartbeat."""
 
     @property
     def step(self) -> int:

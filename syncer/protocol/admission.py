@@ -22,7 +22,7 @@ from ..model.global_model import GlobalModel
 from ..rounds.membership import HASH_SITE, Member, Membership, Process
 from ..rounds.rounds import Rounds
 from .leader import JoinVerdict, Leader, Reply
-from .start_gate import StartGate, site_of
+from .start_gate import StartGate, length_of, site_of
 
 _SAME_DATA = (
     ". If that is not intended, start again with an exact copy of the data on each machine, or pass --share-data to "
@@ -133,13 +133,14 @@ class Admission:
 
     def _join(self, hello: Hello, now: float) -> None:
         is_new = (known := self._rounds.members.get(hello.who)) is None or known.is_restored
+        shared = self._rounds.shared
         member = self._rounds.join(
             hello.name,
             hello.incarnation,
             now,
             site_of(hello),
             hello.dataset_size,
-            epochs_per_step=hello.epochs_per_step,
+            epochs_per_step=shared.job.epochs_per_step(length_of(hello)) if shared else hello.epochs_per_step,
         )
         member.process = Process(hello.host, hello.device, hello.pid, hello.hardware)
         if is_new:

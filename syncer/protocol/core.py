@@ -20,7 +20,9 @@ from typing_extensions import assert_never
 from ...common.config import HEARTBEAT_SECONDS, OUT_OF_TIME, allows_more_time
 from ...common.epochs import Job
 from ...common.errors import Diverged, Malformed, MergeFailed
+from ...common.model_warnings import MODEL_WARNINGS
 from ...common.net.messages import (
+    MAX_COUNT,
     MAX_METRIC_NAMES,
     WARNING_NOTICES,
     Delta,
@@ -46,6 +48,7 @@ from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, SHARED_SITE, Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import Abandoned, Called, ClosedRound, Drained, Lost
 from ..status.advice import Advice
+from ..status.stream_notices import StreamNotices
 from ..status.tracker import MetricsResult, SyncerState
 from .actions import (
     AppendLog,
@@ -115,6 +118,7 @@ class SyncerCore:
         the first evaluation."""
         self._screen = LossScreen(has_keys=config.key is not None)
         self._row_check = RowCheck()
+        self._stream_notices = StreamNotices()
         self._lowest_evaluation: Evaluation | None = None
         """The best evaluation so far. It is logged, because marking the best model may wait for a checkpoint."""
         self.admission = Admission(leader, store.model.plan, rounds)
@@ -712,6 +716,8 @@ class SyncerCore:
             model_hash=self.end_of_run.model_hash,
             missing_work=self.end_of_run.missing_work,
             time_budget=self.time_limit.budget(),
+            shards=rounds.streams.assignments(),
+            tokens=min(rounds.accounts.ledger.total_reported, MAX_COUNT),
             sent_at=now,
             **self.store.payload_bytes,
             **epochs,
@@ -726,7 +732,7 @@ class SyncerCore:
             sync_choice=durable.sync_choice,
             pacer=clock.pacing.pacer.who if clock.pacing.pacer else None,
             state=durable.state,
-            refills=self.rounds.shared.refills if self.rounds.shared else 0,
+            refills=self.rounds.streams.refills + (self.rounds.shared.refills if self.rounds.shared else 0),
         )
 
     def _publish_heartbeat(self, now: float, real: float) -> None:
@@ -736,12 +742,21 @@ class SyncerCore:
         self.admission.gate.drop_silent(now)
         self._continue_dismissal(now, real)
         self._request_log_if_outdated()
+        self._announce_streams()
         forgotten = self._forget_oldest(now)
         if self.phase in (SyncerPhase.RUNNING, SyncerPhase.DRAINING):
             self._choose_interval(now)
             self.time_limit.reserve_last_rounds(self.rounds)
         self.update_status(now, real)
         self.actions.append(PublishStatus(forgotten))
+
+    def _announce_streams(self) -> None:
+        with self.leader.guard.optional("advice"):
+            for kind, message in self._stream_notices.due(self.rounds):
+                if kind in MODEL_WARNINGS:
+                    self.leader.warn_about_model(kind, message)
+                else:
+                    self.actions.event(kind, message=message)
 
     def _request_log_if_outdated(self) -> None:
         """Log changes that no merge has carried into the log, such as a new member."""

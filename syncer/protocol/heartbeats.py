@@ -20,7 +20,7 @@ class UrgentState(NamedTuple):
     state: str = ""
     """The state of the rounds. Learners stop training when the last rounds begin."""
     refills: int = 0
-    """How often learners have been assigned more rows of shared epochs. A learner may be waiting for them."""
+    """How often learners have been assigned more rows or shards. A learner may be waiting for them."""
 
 
 class HeartbeatSchedule:

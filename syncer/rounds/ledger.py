@@ -137,6 +137,11 @@ class Ledger:
     def total(self) -> TokenAccount:
         return sum((*self._closed.values(), *(self._sum(counters) for counters in self._open.values())), TokenAccount())
 
+    @property
+    def total_reported(self) -> int:
+        """The same as `total().reported`, without a pass over the fragments."""
+        return sum(account.reported for account in self._closed.values()) + sum(map(self.reported, self._open))
+
     def lost_by_name(self) -> dict[str, int]:
         """Return the lost tokens of each learner name that has not been forgotten."""
         lost = {name: account.lost for name, account in self._closed.items() if name != FORGOTTEN}

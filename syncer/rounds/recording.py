@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from ...common.config import RunSettings
-from ...common.net.messages import LearnerHeartbeat
+from ...common.net.messages import CHECKS, LearnerHeartbeat
 from ...common.run.tape import Row, TapeWriter
 from .membership import Member
 from .types import COVERED, Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost
@@ -39,6 +39,7 @@ HEARTBEAT_FIELDS = (
     "remaining",
     "trained",
     "awaits_rows",
+    "shards",
     "scales_lr",
     "batch_share",
     "mean_batch_share",
@@ -138,7 +139,8 @@ def arguments_of(row: Row) -> dict[str, Any]:
     if "who" in row:
         arguments["who"] = tuple(row["who"])
     if "heartbeat" in row:
-        arguments["heartbeat"] = LearnerHeartbeat(run="run", **row["heartbeat"])
+        shards = CHECKS[LearnerHeartbeat]["shards"](row["heartbeat"].get("shards"))
+        arguments["heartbeat"] = LearnerHeartbeat(run="run", **row["heartbeat"] | {"shards": shards})
     if "delta" in row:
         arguments["delta"] = Contribution(**row["delta"] | {"who": tuple(row["delta"]["who"])})
     return arguments

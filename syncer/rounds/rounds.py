@@ -7,6 +7,7 @@ reproduces every decision.
     members    who takes part, and how fast each one is                membership.py
     clock      the global step, and when the next round opens          clock.py
     shared     who trains on which rows, if the run shares epochs      shared_epochs.py
+    streams    who reads which shards of a corpus                      shared_streams.py
     open       the rounds that collect deltas, and when they close     open_rounds.py
     accounts   what has been merged                                    accounts.py
     ending     the last rounds of a run, or of a stopping syncer       ending.py
@@ -39,6 +40,7 @@ from .open_rounds import OpenRounds
 from .outage import Outage
 from .recording import Recorder, recorded
 from .shared_epochs import SharedEpochs
+from .shared_streams import SharedStreams
 from .types import Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost, OpenCall
 
 MANY_MEMBERS = 64
@@ -67,6 +69,7 @@ class Rounds:
         self.members = Membership()
         self.clock = Clock(settings, len(parameters))
         self.shared: SharedEpochs | None = None
+        self.streams = SharedStreams()
         self.accounts = Accounts(parameters, rebases=settings.rebases(0))
         self.ending = Ending()
         self.outage = Outage(len(parameters), settings.grace_seconds)
@@ -146,6 +149,8 @@ class Rounds:
             self.outage.returning.remove(member.name)
             self.outage.ended()
         self.accounts.ledger.report(member.who, heartbeat.tokens)
+        if heartbeat.shards is not None:
+            self.streams.record(member.who, heartbeat.shards)
         if self.is_running:
             self.clock.count(member, heartbeat.local_steps)
         if self._is_survey_due(now):
@@ -181,10 +186,14 @@ class Rounds:
         return len(self.members.by_name) <= MANY_MEMBERS or now - self.clock.measured_at >= SURVEY_SECONDS
 
     def _update_pacing(self, now: float) -> None:
-        """Choose the learner whose steps count as global steps or, with shared epochs, update the assigned rows."""
+        """Update the assigned data and, without shared epochs, choose the learner whose steps count as global steps."""
+        if not self.outage.returning:  # or their shards would go to others
+            seconds_left = (self.settings.steps - self.clock.t) * self.clock.step_seconds
+            self.streams.update(self.members, seconds_left or math.inf)
         if self.shared is None:
             self.clock.pacing.choose(self.members, self.settings.quorum, now, is_recovering=bool(self.outage.returning))
             return
+        self.shared.unread_ratio = max((stream.unread_ratio for stream in self.streams.in_use), default=math.inf)
         self.shared.update(self.members, self.settings.quorum, self.outage.returning, now)
         if self.is_running:
             self.clock.t = max(self.clock.t, self.shared.global_step(self.settings.steps))
@@ -249,6 +258,11 @@ class Rounds:
         self.clock.set_length(steps, self.shared.job.start_fraction)
         self.shared.skip(Fraction(self.clock.t, steps))
         self.clock.pacing.start_counting(initial_learners, self.shared.job.epochs / steps)
+
+    @recorded
+    def continue_streams(self, state: dict[str, Any]) -> None:
+        """Start reading where the run that --init names had got to. `state` is from its `SharedStreams.to_json`."""
+        self.streams.load_json(state)
 
     @recorded
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
@@ -453,6 +467,7 @@ class Rounds:
             "members": self.members.to_json(),
             "counters": self.members.counters.to_json(),
             "shared": None if self.shared is None else self.shared.to_json(),
+            "streams": self.streams.to_json(),
             "live": sorted(live | self.outage.returning),
             "ending": self.ending.to_json(),
         }
@@ -464,6 +479,7 @@ class Rounds:
         self.members.counters.load_json(state["counters"])
         self.clock.load_json(state, self.members)
         self.accounts.load_json(state)
+        self.streams.load_json(state["streams"])
         self.outage.expect(state["live"], now)
         if state["shared"] is not None:
             self.shared = SharedEpochs.from_json(state["shared"], self.settings.compensation, now)

@@ -26,6 +26,7 @@ from typing import Any
 from ...common.config import MAX_DATASET_SIZE, Compensation
 from ...common.epochs import (
     ASSIGNED_RANGES,
+    SHORT_JOB_STEPS,
     AssignedRows,
     Job,
     JobState,
@@ -87,6 +88,7 @@ class SharedEpochs:
         passes: Passes over the data by all learners, including steps on rows that were not assigned.
         refills: Increases when a learner gets more rows, which must be announced at once.
         fraction_per_second: The part of the job that the learners complete in a second, at their current speeds.
+        unread_ratio: If the learners read a stream: its unread rows, divided by the read ones. Set by the caller.
     """
 
     def __init__(self, job: Job, initial_learners: int, compensation: Compensation, *, site: str) -> None:
@@ -95,6 +97,7 @@ class SharedEpochs:
         self.passes = 0.0
         self.refills = 0
         self.fraction_per_second = 0.0
+        self.unread_ratio = math.inf
         self._compensation = compensation
         self._site = site
         # These count rows over all epochs: those trained on, those still to train on, and the end of the plan.
@@ -255,8 +258,15 @@ class SharedEpochs:
         total = math.fsum(speeds[member.name] for member in active)
         step_divisor = total / max(speeds[member.name] / self._batch_share(member) for member in active)
         wanted = self.job.epoch_factor(step_divisor, self._compensation)
-        if self._remaining and not math.isclose(wanted, self._epoch_factor, rel_tol=EPOCH_FACTOR_TOLERANCE):
-            work = self._remaining / self._epoch_factor
+        if not self._remaining:
+            return
+        work = self._remaining / self._epoch_factor
+        may_repeat = self.job.steps <= SHORT_JOB_STEPS or (self.job.has_epochs and self.job.epochs > 1)
+        if self._done and not may_repeat:
+            # Extra work comes only from unread data. Below a factor of 1, too much was added before the stream's
+            # length was known, and the progress catches up.
+            wanted = min(wanted, self.unread_ratio * self._done / work)
+        if not math.isclose(wanted, self._epoch_factor, rel_tol=EPOCH_FACTOR_TOLERANCE):
             self._move_end(round_up(work * wanted) - self._remaining)
             self._epoch_factor = max(1.0, self._remaining / work)
 

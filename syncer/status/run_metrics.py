@@ -178,21 +178,23 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
     members = rounds.members
     counters = members.counters.total()
     everyone = members.by_name.values()
+    passes = None
+    passes_total = settings.steps * rounds.clock.pacing.passes_per_step
+    if (shared := rounds.shared) is not None:
+        passes = round(shared.passes, 4) if shared.job.has_epochs else None
+        passes_total = shared.planned_passes if shared.job.has_epochs else 0.0
     return RunMetrics(
         run=settings.run,
         state=state,
         term=rounds.term,
         step=rounds.clock.t,
         steps_total=settings.steps,
-        passes=None if rounds.shared is None else round(rounds.shared.passes, 4),
+        passes=passes,
         lr_scaled=None if rounds.shared is None else len(everyone) > 1 and any(m.scales_lr for m in everyone),
         steps_per_second=None
         if rounds.shared is None
         else round(rounds.shared.fraction_per_second * settings.steps, 6),
-        passes_total=round(
-            rounds.shared.planned_passes if rounds.shared else settings.steps * rounds.clock.pacing.passes_per_step, 4
-        )
-        or None,
+        passes_total=round(passes_total, 4) or None,
         dataset_rows=None if rounds.shared is None else rounds.shared.job.rows or None,
         ended_early=rounds.ending.ended_early,
         sync_every=rounds.clock.schedule.H,

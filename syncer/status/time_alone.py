@@ -95,7 +95,7 @@ class TimeAlone:
             inherited = rounds.shared.job.epochs * rounds.settings.start_step / rounds.settings.steps  # from --init
             epochs = rounds.shared.trained_epochs - inherited
             steps = epochs / fastest.batch
-            work = {"alone_epochs": round(epochs, 6)}
+            work = {"alone_epochs": round(epochs, 6)} if rounds.shared.job.has_epochs else {}
         elif self._has_several_datasets:
             return {}  # no machine could have done this job
         else:

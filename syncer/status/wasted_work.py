@@ -14,7 +14,7 @@ REMEMBERED_WINDOWS = 30_000
 
 
 class DuplicateWork:
-    """Detects learners that train on the same batches, by comparing the fingerprints of their first batches."""
+    """Detects learners that train on the same batches, by the fingerprints of their first batches or losses."""
 
     def __init__(self) -> None:
         self.duplicate_of: OrderedDict[Who, str] = OrderedDict()
@@ -26,6 +26,8 @@ class DuplicateWork:
         if heartbeat.who in self.duplicate_of:
             return ""
         windows = [hash(heartbeat.batches[i : i + WINDOW]) for i in range(len(heartbeat.batches) - WINDOW + 1)]
+        if heartbeat.first_losses:
+            windows.append(heartbeat.first_losses)
         owners = Counter(self._first_seen.setdefault(window, heartbeat.who) for window in windows)
         del owners[heartbeat.who]
         for (name, _), _count in owners.most_common(1):

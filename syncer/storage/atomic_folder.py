@@ -24,7 +24,7 @@ from .backend import Bytes, Storage
 if TYPE_CHECKING:  # `diloco status` reads only the JSON, and must not wait for torch
     from torch import Tensor
 
-FORMAT = 16
+FORMAT = 17
 """The checkpoint format version. Increase it when the content or its meaning changes; other versions are refused."""
 
 

@@ -1,0 +1,301 @@
+"""How the learners divide a corpus of shards, and share a budget in steps."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import islice, pairwise
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.run.tape import read_tape
+from decoupled_diloco.learner.length import script_length
+from diloco_lab.simulator.network import VirtualStorage
+from diloco_lab.simulator.replay import replay_decisions
+from scripted_run import Learner, LossyPath, Run
+
+Row = tuple[int, int]
+UNEQUAL = [Random(shard).randrange(50, 250) for shard in range(16)]
+
+
+class Corpus:
+    """A run on shards of these lengths, with a `budget` in rows. A row is its shard and its index."""
+
+    def __init__(
+        self, lengths: Sequence[int], budget: int, learners: int = 2, *, accumulation: int = 4, **options: Any
+    ) -> None:
+        self.run = Run(learners, limit_seconds=5000, sync_every=48, **options)
+        self.lengths = lengths
+        self.budget = budget
+        self.accumulation = accumulation
+        self.rows: defaultdict[str, list[Row]] = defaultdict(list)
+        self.opened: defaultdict[str, list[int]] = defaultdict(list)
+        self.step_times: defaultdict[str, list[float]] = defaultdict(list)
+
+    def add(
+        self,
+        name: str,
+        *,
+        seconds: float = 0.05,
+        at: float = 0.0,
+        stops_at: int = 0,
+        is_killed: bool = True,
+        batch_size: int = 1,
+        read_seconds: float = 0.0,
+        max_passes: int | None = None,
+        shared_data: bool = True,
+    ) -> Learner:
+        def open_shard(me: Learner, shard: int) -> Iterator[list[Row]]:
+            self.opened[name].append(shard)
+            rows = [(shard, index) for index in range(self.lengths[shard])]
+            for start in range(0, len(rows), batch_size):
+                if read_seconds:
+                    me.spend(read_seconds)
+                yield rows[start : start + batch_size]
+
+        def train(me: Learner) -> None:
+            session = me.session
+            batches = session.shards(
+                len(self.lengths), partial(open_shard, me), batch_size=batch_size, max_passes=max_passes
+            )
+            while rows := [row for batch in islice(batches, session.accumulation_steps()) for row in batch]:
+                self.rows[name] += rows
+                me.spend(seconds * len(rows))
+                self.step_times[name].append(me.network.now)
+                session.learning_rate(lambda fraction: 1 - fraction)
+                for parameter in me.model.parameters():
+                    parameter.data += 1
+                if not session.step(len(rows)):
+                    break
+                if session.local_steps == stops_at:
+                    if is_killed:
+                        me.link.abandon()
+                    return
+            session.finish()
+
+        length = script_length(
+            self.budget // self.accumulation,
+            None,
+            None,
+            shared_data=shared_data,
+            accumulation_steps=self.accumulation,
+            share_steps=True,
+            global_batch_size=batch_size * self.accumulation,
+        )
+        return self.run.add(name, length, train, at)
+
+    def finish(self) -> tuple[int, int]:
+        """Return the number of trained rows, and of distinct ones."""
+        self.run.finish()
+        rows = [row for own in self.rows.values() for row in own]
+        return len(rows), len(set(rows))
+
+    @property
+    def warnings(self) -> set[str]:
+        network = self.run.network
+        return set(network.syncer.status.run_metrics(network.rounds, "finished").warnings)
+
+
+@pytest.mark.parametrize("lengths", [[300] * 16, [4800], [1600] * 3, [0, 0, 900, 0, 1, 4000]], ids=len)
+@pytest.mark.parametrize("learners", [2, 4])
+def test_learners_divide_the_budget_and_repeat_nothing(lengths: list[int], learners: int) -> None:
+    corpus = Corpus(lengths, 1200, learners)
+    first, *_ = [corpus.add(name) for name in "abcd"[:learners]]
+    trained, distinct = corpus.finish()
+    assert distinct == trained == pytest.approx(1200, rel=0.03)
+    assert max(map(len, corpus.rows.values())) <= 1.1 * 1200 / learners
+    assert first.session.progress.tokens == first.session.run_metrics["diloco/run_tokens"] == trained
+    assert not corpus.warnings
+
+
+def test_a_lone_learner_reads_in_order_through_an_outage() -> None:
+    corpus = Corpus(UNEQUAL, 1200, 1, storage=VirtualStorage())
+    corpus.add("a")
+    corpus.run.network.at(3, partial(corpus.run.network.kill_syncer, 30))
+    corpus.finish()
+    assert corpus.rows["a"] == [(shard, row) for shard, rows in enumerate(UNEQUAL) for row in range(rows)][:1200]
+
+
+@pytest.mark.parametrize(
+    "lengths", [[150] * 16, UNEQUAL, [*[50] * 15, 1650], [2400]], ids=["equal", "unequal", "one long", "stream"]
+)
+def test_one_whole_pass_survives_a_slow_a_late_and_a_killed_learner(lengths: list[int]) -> None:
+    corpus = Corpus(lengths, sum(lengths), 3, accumulation=8, path=LossyPath())
+    corpus.add("a")
+    corpus.add("slow", seconds=0.15)
+    corpus.add("killed", stops_at=60)
+    corpus.add("late", at=20)
+    trained, distinct = corpus.finish()
+    assert 0.97 * sum(lengths) <= distinct <= trained <= 1.03 * sum(lengths)
+
+
+@pytest.mark.slow
+def test_one_pass_over_1000_shards_survives_600_departures() -> None:
+    chance = Random(0)
+    lengths = [chance.randrange(20, 100) for _ in range(1000)]
+    corpus = Corpus(lengths, sum(lengths), 1, accumulation=16)
+    corpus.add("a", seconds=0.1)
+    visitors = [
+        corpus.add(
+            f"v{index}", seconds=0.1, at=3 + 3 * index, stops_at=chance.randrange(5, 12), is_killed=index % 2 == 0
+        )
+        for index in range(600)
+    ]
+    trained, distinct = corpus.finish()
+    print(f"{sum(lengths)} rows, {trained} trained, {distinct} distinct")
+    assert not any(each.session.finished for each in visitors)
+    assert distinct >= 0.97 * sum(lengths)
+
+
+@pytest.mark.parametrize("lengths", [[100] * 48, [4800]], ids=len)
+def test_training_continues_on_unread_rows_while_the_syncer_is_away(lengths: list[int]) -> None:
+    corpus = Corpus(lengths, 2400, storage=VirtualStorage())
+    corpus.add("a")
+    corpus.add("b")
+    corpus.run.network.at(4, partial(corpus.run.network.kill_syncer, 25))
+    trained, distinct = corpus.finish()
+    assert 0.99 * trained <= distinct
+    assert trained == pytest.approx(2400, rel=0.03)
+    assert max(after - before for before, after in pairwise(corpus.step_times["a"])) < 3.5
+
+
+def test_a_new_learner_opens_one_shard_to_continue_where_another_left() -> None:
+    corpus = Corpus([50] * 40, 1200, 1, storage=VirtualStorage())
+    corpus.add("a", stops_at=230, is_killed=False)
+    corpus.run.network.at(55, partial(corpus.run.network.kill_syncer, 1))
+    corpus.add("b", at=60)
+    assert corpus.finish() == (1200, 1200)
+    assert corpus.rows["b"][0] == (18, 20)
+    assert corpus.opened["b"] == list(range(18, 24))
+
+
+def test_the_data_is_divided_under_a_fixed_number_of_steps() -> None:
+    corpus = Corpus([100] * 16, 400, steps=100)
+    corpus.add("a")
+    corpus.add("b")
+    trained, distinct = corpus.finish()
+    assert distinct == trained == pytest.approx(800, rel=0.03)
+
+
+@pytest.mark.parametrize("lengths", [[300] * 16, [4800]], ids=len)
+def test_learners_with_different_batch_sizes_meet_the_first_ones_budget(lengths: list[int]) -> None:
+    corpus = Corpus(lengths, 2400, 1)
+    corpus.add("a")
+    corpus.add("b", batch_size=3, at=2, stops_at=100, is_killed=False)
+    trained, distinct = corpus.finish()
+    assert 0.99 * trained <= distinct
+    assert trained == pytest.approx(2400, rel=0.03)
+
+
+@pytest.mark.parametrize(("shard_rows", "expected"), [(150, 1270), (60, 960), (50, 800)])
+def test_compensation_adds_only_unread_data(shard_rows: int, expected: int) -> None:
+    corpus = Corpus([shard_rows] * 16, 800, 4, accumulation=1)
+    for name in "abcd":
+        corpus.add(name, seconds=0.3)
+    trained, distinct = corpus.finish()
+    assert 0.97 * expected <= distinct <= trained <= 1.03 * expected
+
+
+@pytest.mark.parametrize("max_passes", [None, 1])
+def test_a_corpus_that_ends_early_is_repeated_with_a_warning_or_ends_the_run(max_passes: int | None) -> None:
+    corpus = Corpus([100] * 5, 1200)
+    corpus.add("a", max_passes=max_passes)
+    corpus.add("b", max_passes=max_passes)
+    assert corpus.finish() == (500 if max_passes else pytest.approx(1200, rel=0.03), 500)
+    assert ("data_repeated" in corpus.warnings) == (max_passes is None)
+    assert bool(corpus.run.rounds.ending.ended_early) == (max_passes == 1)
+
+
+@pytest.mark.parametrize(("read_seconds", "warns"), [(0.002, False), (0.02, True)])
+def test_costly_skipping_gets_a_warning(read_seconds: float, *, warns: bool) -> None:
+    corpus = Corpus([4800], 1200)
+    corpus.add("a", read_seconds=read_seconds)
+    corpus.add("b", read_seconds=read_seconds)
+    corpus.finish()
+    assert ("slow_skipping" in corpus.warnings) == warns
+
+
+def test_each_private_site_reads_all_of_its_own_shards() -> None:
+    corpus = Corpus([100] * 16, 400)
+    corpus.add("a", shared_data=False)
+    corpus.add("b", shared_data=False)
+    corpus.finish()
+    assert corpus.rows["a"][:380] == corpus.rows["b"][:380] == [divmod(row, 100) for row in range(380)]
+    assert not corpus.warnings
+
+
+def test_a_learner_with_another_number_of_shards_gets_an_error() -> None:
+    corpus = Corpus([100] * 16, 400, 1)
+    first = corpus.add("a")
+
+    def join_with_fewer(me: Learner) -> None:
+        with pytest.raises(SettingError, match="has 15 shards, but the run has 16"):
+            me.session.shards(15, range)
+
+    assert first.link.me.length is not None
+    corpus.run.add("b", first.link.me.length, join_with_fewer, at=3)
+    corpus.finish()
+    assert corpus.rows["a"][:400] == [divmod(row, 100) for row in range(400)]
+
+
+def test_a_corpus_of_empty_shards_is_an_error() -> None:
+    corpus = Corpus([0] * 3, 400, 1)
+    corpus.add("a")
+    with pytest.raises(SettingError, match="all 3 shards are empty"):
+        corpus.finish()
+
+
+def test_a_shard_that_raises_is_continued_by_another_learner() -> None:
+    corpus = Corpus([100] * 16, 800, 1)
+    first = corpus.add("a")
+
+    def damaged(shard: int) -> Iterator[Row]:
+        yield shard, 0
+        raise OSError("truncated")
+
+    def fail(me: Learner) -> None:
+        batches = me.session.shards(16, damaged)
+        assert next(batches) == (1, 0)
+        for _ in range(2):
+            with pytest.raises(OSError, match="truncated"):
+                next(batches)
+
+    assert first.link.me.length is not None
+    corpus.run.add("b", first.link.me.length, fail, at=1)
+    corpus.finish()
+    assert [row for shard, row in corpus.rows["a"] if shard == 1] == list(range(1, 100))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "warns"),
+    [
+        ([5.61, 5.43, 5.17], [5.61, 5.43, 5.17], True),
+        ([5.61, 5.61, 5.61, 5.43, 5.17], [5.61, 5.61, 5.61, 5.44, 5.12], False),
+        ([5.61, 5.610001, 5.609999], [5.61, 5.610001, 5.609999], False),
+        ([10.8125, 10.75, 10.625, 10.5], [10.8125, 10.75, 10.625, 10.375], False),
+    ],
+    ids=["equal", "constant at first", "constant with rounding", "bf16"],
+)
+def test_equal_first_losses_reveal_duplicated_work(first: list[float], second: list[float], *, warns: bool) -> None:
+    def train(losses: list[float], me: Learner) -> None:
+        while me.session.step(1, losses[min(me.session.local_steps, len(losses) - 1)]):
+            me.spend(0.1)
+
+    corpus = Corpus([], 0, steps=30)
+    for name, losses in ("a", first), ("b", second):
+        corpus.run.add(name, script_length(None, None, None, shared_data=True), partial(train, losses))
+    corpus.finish()
+    assert ("duplicate_batches" in corpus.warnings) == warns
+
+
+def test_a_run_on_shards_can_be_replayed(tmp_path: Path) -> None:
+    corpus = Corpus([40] * 16, 600, 4, accumulation=1, tape=tmp_path)
+    for name in "abcd":
+        corpus.add(name, seconds=0.1)
+    corpus.finish()
+    corpus.run.rounds.close_tape()
+    assert replay_decisions(read_tape(tmp_path)).complete
