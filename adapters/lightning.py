@@ -444,7 +444,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         reads_one_loader = _reads_one_loader(trainer)
         if reads_one_loader:
             max_passes = trainer.max_epochs if trainer.max_epochs > 0 and not has_length else None
-            training.share_stream(loaders[0], self._script_accumulation, max_passes)
+            is_nested = self._loaders.iterables is not loaders[0]
+            fetched = () if is_nested else getattr(trainer.fit_loop._data_fetcher, "batches", ())  # noqa: SLF001
+            training.share_stream(loaders[0], self._script_accumulation, max_passes, [batch for batch, *_ in fetched])
         if training.shares_stream or (reads_one_loader and training.share_rows(loaders[0])):
             if training.session.shares_epochs and self._epochs is None:
                 steps = training.script_steps

@@ -7,7 +7,7 @@ on each learner, so each gets all of its own.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from copy import copy
 from itertools import chain, islice
@@ -34,7 +34,15 @@ def can_share_stream(loader: Any) -> bool:
     return not hasattr(base, "state_dict") and getattr(base, "in_order", True)
 
 
-def share_stream(session: Session, loader: Any, cleanup: ExitStack, accumulation: int, max_passes: int | None) -> None:
+def share_stream(
+    session: Session,
+    loader: Any,
+    cleanup: ExitStack,
+    *,
+    accumulation: int,
+    max_passes: int | None,
+    prefetched: Sequence[Any],
+) -> None:
     """Until `cleanup` closes, make `loader` yield only this learner's part of its stream. All ranks must call it.
 
     Args:
@@ -43,6 +51,7 @@ def share_stream(session: Session, loader: Any, cleanup: ExitStack, accumulation
         cleanup: Restores the loader.
         accumulation: The micro-batches in a step of the script.
         max_passes: The script's limit on its passes over the stream, if it has one.
+        prefetched: The batches that the trainer has already read from the loader, and is about to discard.
     """
     base = getattr(loader, "base_dataloader", loader)
     learners = session.adapter.initial_learners()
@@ -51,7 +60,9 @@ def share_stream(session: Session, loader: Any, cleanup: ExitStack, accumulation
         return
     reads_for_all = is_dispatched or session.adapter.world_size == 1
     batches_per_step = accumulation * (session.data_world_size if is_dispatched and not loader.split_batches else 1)
-    stream = _SharedStream(session, copy(base), learners, batches_per_step, max_passes, reads_for_all=reads_for_all)
+    stream = _SharedStream(
+        session, copy(base), learners, batches_per_step, max_passes, reads_for_all=reads_for_all, prefetched=prefetched
+    )
     # DataLoader forbids ordinary assignments. A subclass's own __iter__() still gets to process the batches.
     cleanup.callback(vars(base).update, persistent_workers=base.persistent_workers)
     cleanup.callback(vars(base).pop, "_get_iterator")
@@ -70,6 +81,7 @@ class _SharedStream:
         max_passes: int | None,
         *,
         reads_for_all: bool,
+        prefetched: Sequence[Any],
     ) -> None:
         self._loader = loader
         self._length = len(loader) if count_rows([loader]) else None
@@ -79,7 +91,7 @@ class _SharedStream:
         # Without workers, rows are batched after the division, so that the end of a file does not cut a batch short.
         self._reads_rows = self._files > 1 and not loader.num_workers
 
-        identity: object = self._files, self._first_rows()
+        identity: object = self._files, self._first_rows(prefetched)
         if not reads_for_all:
             identity = session.adapter.gather(identity)
         batch_size = loader.batch_size or 1
@@ -104,7 +116,7 @@ class _SharedStream:
         while first is not None and (current := self._reader.next_pass()) is not None and current <= first:
             yield next(self._reader)
 
-    def _first_rows(self) -> list[int]:
+    def _first_rows(self, prefetched: Sequence[Any]) -> list[int]:
         """Return the checksums of the stream's first rows, which depend on neither the batch size nor the collator."""
         if self._files > 1:
             return [row_checksum(row) for row in islice(self._loader.dataset.shard(self._files, 0), COMPARED_ROWS)]
@@ -116,7 +128,10 @@ class _SharedStream:
             checksums += pair[0]
             if len(checksums) == COMPARED_ROWS:
                 break
-        self._peeked = chain(peeked, batches)  # the stream may not be able to start over
+        # A stream such as a generator cannot start over, so no batch that it has yielded may be dropped.
+        has_started_over = bool(prefetched and peeked) and row_checksum(prefetched[0]) == row_checksum(peeked[0][1])
+        earlier = [] if has_started_over else [((), batch) for batch in prefetched]
+        self._peeked = chain(earlier, peeked, batches)
         return checksums
 
     def _open(self, shard: int, epoch: int) -> Iterable[Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib import import_module
@@ -232,12 +232,21 @@ class Training:
             self.session.adapter.declare_micro_batches(len(loader))
         return is_shared
 
-    def share_stream(self, loader: Any, accumulation: int, max_passes: int | None = None) -> None:
+    def share_stream(
+        self, loader: Any, accumulation: int, max_passes: int | None = None, prefetched: Sequence[Any] = ()
+    ) -> None:
         """Until close(), make `loader` read this learner's part of its stream if possible. Sets `shares_stream`."""
         self.shares_stream = self._may_share_rows and self.active and can_share_stream(loader)
         if self.shares_stream:
             self._may_repeat_stream = False
-            share_stream(self.session, loader, self.cleanup, accumulation, max_passes)
+            share_stream(
+                self.session,
+                loader,
+                self.cleanup,
+                accumulation=accumulation,
+                max_passes=max_passes,
+                prefetched=prefetched,
+            )
 
     def _share_shuffled_rows(self, loader: Any) -> bool:
         """Replace a sampler that only shuffles. Unlike listed batches, this is exact for unequal batch sizes."""

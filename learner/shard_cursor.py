@@ -26,7 +26,7 @@ def check_shards(num_shards: object, batch_size: object, max_passes: object) -> 
     """Raise SettingError unless these arguments of Session.shards() are valid."""
     given = {"num_shards": num_shards, "batch_size": batch_size, "max_passes": 1 if max_passes is None else max_passes}
     for name, value in given.items():
-        if not (isinstance(value, Integral) and 1 <= value <= MAX_SHARDS):
+        if not (isinstance(value, Integral) and 1 <= int(value) <= MAX_SHARDS):
             hint = "; check that the data is on this machine" if name == "num_shards" and value == 0 else ""
             raise SettingError(f"{name} must be a whole number from 1 to 2^20, not {value!r}{hint}")
 

@@ -161,10 +161,10 @@ class KilledRows(torch.utils.data.IterableDataset[dict[str, Tensor]]):
             yield row
 
 
-def learn(library: str, address: str, name: str, data: Any) -> None:
+def learn(library: str, address: str, name: str, data: Any, **options: Any) -> None:
     """Main function of a learner's process."""
     torch.set_num_threads(1)
-    LIBRARIES[library](address, Model(), data=data, name=name)
+    LIBRARIES[library](address, Model(), data=data, name=name, **options)
 
 
 def learn_from_a_stream(library: str, address: str, name: str, all_joined: Any) -> None:
@@ -173,4 +173,4 @@ def learn_from_a_stream(library: str, address: str, name: str, all_joined: Any) 
 
     # from_generator() would pickle the barrier.
     examples = ExamplesIterable(lambda: enumerate(KilledRows(0, all_joined, math.inf)), {})
-    learn(library, address, name, IterableDataset(examples))
+    learn(library, address, name, IterableDataset(examples), share_rows=False)
