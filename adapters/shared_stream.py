@@ -21,9 +21,9 @@ from ..learner.session import Session
 from .batches import count_rows, is_datasets_stream
 
 COMPARED_ROWS = 8
-_COUNTING_STAGES = ("Skip", "Take", "Step", "Repeat")
+_COUNTING_STAGES = ("Skip", "Take", "Step", "Repeat", "Cycling", "RandomlyCycling", "Horizontally")
 """The operations of `datasets` that would select other rows in each shard than in the whole stream. For example, the
-validation rows that skip() holds out would be trained on."""
+validation rows that skip() holds out would be trained on, and a mixture would end with each shortest file."""
 
 
 def can_share_stream(loader: Any) -> bool:
@@ -91,11 +91,13 @@ class _SharedStream:
         # Without workers, rows are batched after the division, so that the end of a file does not cut a batch short.
         self._reads_rows = self._files > 1 and not loader.num_workers
 
-        identity: object = self._files, self._first_rows(prefetched)
-        if not reads_for_all:
-            identity = session.adapter.gather(identity)
         batch_size = loader.batch_size or 1
         shards = _count_shards(loader, learners) if self._files > 1 else 1
+        # Workers take turns at the batches, so learners can skip each other's only if they have the same turns.
+        turns = (loader.num_workers, batch_size) if shards == 1 and loader.num_workers > 1 else ()
+        identity: object = self._files, turns, self._first_rows(prefetched)
+        if not reads_for_all:
+            identity = session.adapter.gather(identity)
         self._cursor = session.adapter.shard_cursor(shards, self._open, 1 if self._reads_rows else batch_size)
         self._reader = session.adapter.read_shards(
             self._cursor,
@@ -185,15 +187,18 @@ def _count_files(loader: Any) -> int:
     dataset = loader.dataset
     if not (is_datasets_stream(loader) and hasattr(dataset, "shard")) or getattr(dataset, "_distributed", None):
         return 1
-    names = [type(stage).__name__ for stage in _stages(dataset)]
-    is_divisible = bool(names) and not any(name.startswith(_COUNTING_STAGES) for name in names)
+    stages = list(_stages(dataset))
+    counts_rows = any(type(stage).__name__.startswith(_COUNTING_STAGES) for stage in stages)
+    uses_indices = any(getattr(stage, "with_indices", False) for stage in stages)
+    is_divisible = bool(stages) and not (counts_rows or uses_indices)
     return max(1, int(dataset.num_shards)) if is_divisible else 1
 
 
 def _count_shards(loader: Any, learners: int) -> int:
     """Group a stream's files into shards that keep all workers busy, and that shuffle() mixes as widely as before."""
     stages = list(_stages(loader.dataset))
-    changes_order = loader.num_workers > 1 or any(hasattr(stage, "ex_iterables") for stage in stages)
+    spans_files = any(hasattr(stage, "ex_iterables") or getattr(stage, "batched", False) for stage in stages)
+    changes_order = loader.num_workers > 1 or spans_files
     if changes_order and learners == 1:
         return 1  # a lone learner keeps the order of its script
     files: int = loader.dataset.num_shards

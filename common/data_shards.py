@@ -59,7 +59,7 @@ class AssignedShards(NamedTuple):
     shards: int
     """The number of shards in a pass, as the corpus's first learner has declared it."""
     is_unread: bool
-    """Whether the run has read nothing of the corpus yet."""
+    """Whether the run has read nothing yet, of this corpus or a former one."""
     ranges: tuple[tuple[Range, ...], ...]
     """Each reader's ranges, in reading order. None crosses the end of a shard."""
     reserve: int

@@ -248,14 +248,14 @@ def split(ranges: Iterable[Range], count: int) -> tuple[list[Range], list[Range]
 
 def without(ranges: Sequence[Range], removed: Iterable[Range]) -> list[Range]:
     """Return the positions of `ranges` that are not in `removed`, in their original order."""
-    holes = joined(sorted(removed))
+    cuts = joined(sorted(removed))
     rest = []
     for start, stop in ranges:
         position = start
-        index = bisect_right(holes, start, key=lambda hole: hole[1])
-        while index < len(holes) and holes[index][0] < stop:
-            rest.append((position, holes[index][0]))
-            position = holes[index][1]
+        index = bisect_right(cuts, start, key=lambda cut: cut[1])
+        while index < len(cuts) and cuts[index][0] < stop:
+            rest.append((position, cuts[index][0]))
+            position = cuts[index][1]
             index += 1
         rest.append((position, stop))
     return [(start, stop) for start, stop in rest if start < stop]

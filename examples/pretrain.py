@@ -70,6 +70,7 @@ def main():
 
     accumulation = max(1, BATCH_SIZE // (MICRO_BATCH_SIZE * ranks))
     budget = {"steps": args.steps, "share_steps": True, "accumulation_steps": accumulation}
+    budget["global_batch_size"] = MICRO_BATCH_SIZE * ranks * accumulation  # rounding can make it differ by site
     with decoupled_diloco.join(model, optimizers, optional=True, loss_should_fall=True, **budget) as session:
         batches = session.shards(len(files), open_shard)
         while not session.finished:

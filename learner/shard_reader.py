@@ -43,7 +43,7 @@ SKIP_CHECK_FRACTION = 0.9
 SKIP_CHECK_SECONDS, or SKIP_CHECK_FRACTION of the run."""
 _SLOW_SKIPPING = (
     "this learner spends {:.0%} of its time on skipping the batches of others; split the data into more shards than "
-    "all learners have ranks (with a Trainer, files of a `datasets` stream without skip() or take()), or give each "
+    "all learners have ranks (with a Trainer, files of a `datasets` stream; see docs/train/pretraining.md), or give each "
     "learner its own part and pass --private-data"
 )
 
@@ -66,6 +66,8 @@ class _Decision(NamedTuple):
     assigned: AssignedShards | None = None
     is_cut_off: bool = False
     """Whether no further rows can be expected from the syncer for now."""
+    needs_step: bool = False
+    """Whether the run or the session is ending. The script learns that in step(), for which it needs a batch."""
     batch_pass: int | None = None
     """The highest pass of the ranks' batches; None unless all have one."""
     has_ended: bool = False
@@ -136,7 +138,8 @@ class ShardReader(Iterator[T]):
         if assigned.shards != self._cursor.shards and not adopts_shards:
             raise SettingError(
                 f"this learner has {self._cursor.shards} shards, but the run has {assigned.shards}; give all learners "
-                "the same shards in the same order, or pass --private-data to all if each site has its own"
+                "the same shards in the same order, or pass --private-data to all if each site has its own. To "
+                "switch the run to another corpus, pass join() a new data_hash"
             )
         self._cursor.shards = assigned.shards
         if trained_batches and assigned.is_unread:
@@ -173,9 +176,11 @@ class ShardReader(Iterator[T]):
                 start, is_repeat = self._unassigned_position()
             else:
                 return
+            is_past_last_pass = self._max_passes is not None and cursor.pass_of(start) >= self._max_passes
+            if is_past_last_pass and not (self._ranges or self._decision.needs_step):
+                return  # only the syncer knows whether the last pass has rows left
             if cursor.are_all_empty and not cursor.counts.rows:
                 raise self._lockstep.share_error(SettingError(ALL_EMPTY.format(cursor.shards)))
-            is_past_last_pass = self._max_passes is not None and cursor.pass_of(start) >= self._max_passes
             self._has_ended = is_past_last_pass or cursor.are_all_empty  # a generator can be read only once
             if not self._has_ended:
                 self._batch = cursor.take(start, is_repeat=is_repeat)
@@ -234,10 +239,12 @@ class ShardReader(Iterator[T]):
         if assigned is not None and len(assigned.ranges) != len(readers):
             raise LimitReached(f"a run can divide its data among at most {MAX_READERS} ranks; use fewer learners")
         is_silent = assigned is not None and self._link.now() - received_at > SILENT_HEARTBEATS * HEARTBEAT_SECONDS
-        # The script learns of these in step(), for which it needs a batch.
-        is_ending = mailbox.failure is not None or mailbox.final is not None or (mailbox.must_leave and not assigned)
+        leaves_unserved = mailbox.must_leave and (is_silent or assigned is None)
+        needs_step = mailbox.failure is not None or mailbox.final is not None or leaves_unserved
         has_ended = any(each.has_ended for each in ranks)
-        return _Decision(assigned, is_silent or is_ending, max(passes) if are_all_ready else None, has_ended)
+        return _Decision(
+            assigned, is_silent or needs_step, needs_step, max(passes) if are_all_ready else None, has_ended
+        )
 
     def _check_skipping(self) -> None:
         now = self._link.now()

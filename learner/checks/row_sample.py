@@ -118,8 +118,9 @@ def _reopen_files() -> None:
 
 
 def row_checksum(row: Any) -> int:
-    """Return a checksum of the text and the numbers in a row of a stream."""
-    return zlib.crc32(repr(_fingerprints(row)).encode())
+    """Return a checksum of a stream's row. Paths and other objects count only if the row has nothing else."""
+    encoded = {name: zlib.crc32(value) for name, value in _columns(row, "row") if isinstance(value, bytes)}
+    return zlib.crc32(repr((_fingerprints(row) | encoded) or row).encode())
 
 
 def _fingerprints(row: Any) -> dict[str, float]:

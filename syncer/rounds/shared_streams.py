@@ -41,6 +41,8 @@ UNTIMED_ROWS_PER_SECOND = 4.0
 """The speed that is assumed until a learner has timed a step. One that is faster soon asks for more."""
 MAX_SKIP_RATIO = 100
 """A range that was left behind stays unread if reaching it would take over this many times as long as reading it."""
+MAX_INTRUSIONS = 32
+"""At most this many readers are placed into others' shards for one heartbeat, because each takes a pass over all."""
 MAX_UNREAD_RANGES = 4 * MAX_READERS
 MAX_UNUSED_STREAMS = 64
 """Limits of the stored state. A random stream has a new identity after each restart of its learner."""
@@ -77,6 +79,9 @@ class Stream:
     unread: list[Range] = field(default_factory=lambda: [(0, MAX_POSITION)])
     counts: ReadCounts = field(default_factory=ReadCounts)
     learners: dict[Who, list[_Reader]] = field(default_factory=dict)
+    _free: list[Range] = field(default_factory=list)
+    _crowds: Counter[int] = field(default_factory=Counter)
+    """During a refill: the unassigned ranges, and the number of readers in each shard."""
 
     @property
     def readers(self) -> list[_Reader]:
@@ -93,34 +98,38 @@ class Stream:
         unread = without(self.unread, read)
         newly_read = without(self.unread, unread)  # reports mostly repeat old ranges
         # Only false reports reach these limits. They must neither exhaust the memory nor leave readers without data.
-        self.unread = unread[-MAX_UNREAD_RANGES:] or [(0, MAX_POSITION)]
+        has_open_end = bool(unread) and unread[-1][1] - unread[-1][0] > MAX_POSITION // 2
+        self.unread = unread[-MAX_UNREAD_RANGES:] if has_open_end else [(0, MAX_POSITION)]
         for reader in self.readers:
             reader.ranges = without(reader.ranges, newly_read)[:ASSIGNED_RANGES]
 
     def refill(self, run_seconds: float) -> bool:
         """Give more rows to the readers that are running low. Returns whether one was out of rows, and got some."""
         readers = self.readers
+        if not readers:
+            return False
+        self._survey()
         self._drop_distant_ranges()
         pass_end = self._pass_end(self.unread[0][0])
         pass_seconds = self._unread_rows(pass_end) / math.fsum(reader.rows_per_second for reader in readers)
         seconds = min(ASSIGNMENT_SECONDS, pass_seconds, run_seconds)
 
         waiting = [reader for reader in readers if not reader.ranges]
-        for reader in waiting:
-            if not self._assign(reader, seconds, before=pass_end):
-                self._trim(seconds)
-                self._assign(reader, seconds, before=MAX_POSITION, may_intrude=True)
+        unserved = [reader for reader in waiting if not self._assign(reader, seconds, before=pass_end)]
+        for reader in unserved[:MAX_INTRUSIONS]:
+            self._trim(seconds)
+            self._assign(reader, seconds, before=MAX_POSITION, may_intrude=True)
         # One range for each reader in turn, so that together they follow the order of the corpus.
         low = [reader for reader in readers if reader.ranges]
         while low := [reader for reader in low if self._is_low(reader, seconds)]:
             low = [each for each in low if self._assign(each, seconds, before=self._pass_end(each.ranges[0][0]))]
         return any(reader.ranges for reader in waiting)
 
-    def assignments(self) -> Iterator[AssignedShards]:
+    def assignments(self, *, is_first_corpus: bool) -> Iterator[AssignedShards]:
         readers = self.readers
         taken = [shard for reader in readers for shard in reader.shards]
         reserve = 1 + max([(self.unread[-1][0] - 1) // SHARD_SIZE, *taken])
-        is_unread = self.unread == [(0, MAX_POSITION)]
+        is_unread = is_first_corpus and self.unread == [(0, MAX_POSITION)]
         for who, own in self.learners.items():
             ranges = tuple(tuple(reader.ranges) for reader in own)
             yield AssignedShards(*who, self.shards, is_unread, ranges, reserve, max(1, len(readers)))
@@ -135,25 +144,31 @@ class Stream:
 
         Unless it `may_intrude`, a reader does not open a shard that others are in.
         """
-        others = Counter(shard for each in self.readers if each is not reader for shard in each.shards)
+        own = reader.shards
+
+        def others_at(position: int) -> int:
+            shard = position // SHARD_SIZE
+            return self._crowds[shard] - (shard in own)
 
         def cost(free: Range) -> tuple[int, ...]:
             start, _ = free
-            crowd = others[start // SHARD_SIZE]
+            crowd = others_at(start)
             may_be_empty = crowd > 0 and not self._rows_in(free)
             return self._pass_end(start), not reader.reaches(start), may_be_empty, crowd, start
 
         candidates = [
             (start, stop)
             for start, stop in self._free_ranges()
-            if start < before and (may_intrude or reader.reaches(start) or not others[start // SHARD_SIZE])
+            if start < before and (may_intrude or reader.reaches(start) or not others_at(start))
         ]
         if not candidates:
             return False
         start, stop = min(candidates, key=cost)
-        if others[start // SHARD_SIZE]:
+        if others_at(start):
             stop = min(stop, start + reader.rows_for(seconds))
         reader.ranges.append((start, stop))
+        self._free = without(self._free, [(start, stop)])
+        self._crowds.update(reader.shards - own)
         return True
 
     def _trim(self, seconds: float) -> None:
@@ -166,10 +181,16 @@ class Stream:
                     kept.append((start, min(stop, start + rows)))
                 rows -= self._rows_in((start, stop))
             reader.ranges = kept
+        self._survey()
+
+    def _survey(self) -> None:
+        readers = self.readers
+        self._free = without(self.unread, [each for reader in readers for each in reader.ranges])
+        self._crowds = Counter(shard for reader in readers for shard in reader.shards)
 
     def _free_ranges(self) -> Iterator[Range]:
         """Yield the unassigned ranges, cut at the ends of shards. Of consecutive shards, only the first two matter."""
-        for start, stop in without(self.unread, [each for reader in self.readers for each in reader.ranges]):
+        for start, stop in self._free:
             middle = shard_end(start)
             yield start, min(stop, middle)
             if middle < stop:
@@ -185,6 +206,7 @@ class Stream:
         ]
         if distant:
             self.mark_read(distant)
+            self._survey()
 
     @property
     def _shard_rows(self) -> int:
@@ -226,11 +248,17 @@ class SharedStreams:
         return [stream for stream in self._streams.values() if stream.learners]
 
     @property
+    def has_former_corpus(self) -> bool:
+        """Whether the run has read from a corpus that no learner reads now."""
+        return any(stream.counts.rows and not stream.learners for stream in self._streams.values())
+
+    @property
     def counts(self) -> ReadCounts:
         return ReadCounts.total(*(stream.counts for stream in self._streams.values()))
 
     def assignments(self) -> tuple[AssignedShards, ...]:
-        return tuple(each for stream in self.in_use for each in stream.assignments())
+        is_first = not self.has_former_corpus
+        return tuple(each for stream in self.in_use for each in stream.assignments(is_first_corpus=is_first))
 
     def record(self, who: Who, report: ShardReport) -> None:
         """Mark the ranges in a learner's heartbeat as read."""

@@ -9,12 +9,12 @@ from .advice import NOTABLE_SHARE
 
 _DIFFERENT = (
     "the streams of {} and {} begin with different rows, so the run does not divide them, and each learner reads its "
-    "own from the start. That is right for a stream that is random or already split by site. Otherwise, rows are "
-    "repeated; give all learners the same files, seed and preprocessing"
+    "own from the start. That is right if their order is random, or they are split by site. Otherwise, rows are "
+    "repeated; give all learners the same files, seed and loader settings, and move random augmentation to the collator"
 )
 _REPEATED = (
     "the learners have trained on some rows again, because the data ended before the run, or because the syncer was "
-    "away for long; unless you intend several passes, add data or shorten the run"
+    "away for long; unless you intend several passes, use more data or fewer steps"
 )
 
 
@@ -33,6 +33,8 @@ class StreamNotices:
                 found["data_plan"] = _describe(stream)
             members = filter(None, map(rounds.members.get, stream.learners))
             first_names += [member.name for member in members if member.site == SHARED_SITE][:1]
+        if rounds.streams.has_former_corpus and not rounds.settings.start_step:  # --init may bring new data
+            first_names.append("an earlier learner")
         if len(first_names) > 1:
             found["streams_differ"] = _DIFFERENT.format(*first_names)
         counts = rounds.streams.counts
