@@ -479,9 +479,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         # Otherwise, the loader would start over after the planned steps, although it has batches left.
         if divides_batch or not has_length(arguments["train_dataloader"]):
             arguments["num_update_steps_per_epoch"] = sys.maxsize
-        if (
-            divides_batch or self._epochs is not None or self._training.shares_stream
-        ):  # a resumed Trainer skips no batches
+        reads_assigned_data = self._epochs is not None or self._training.shares_stream
+        if divides_batch or reads_assigned_data:  # a resumed Trainer skips no batches
             arguments["steps_trained_in_current_epoch"] = 0
         # A learner that returns after the run's end takes no step, so its last checkpoint would not be final.
         has_missed_end = self.session.finished and self._last_checkpoint_step > 0

@@ -43,7 +43,7 @@ SKIP_CHECK_FRACTION = 0.9
 SKIP_CHECK_SECONDS, or SKIP_CHECK_FRACTION of the run."""
 _SLOW_SKIPPING = (
     "this learner spends {:.0%} of its time on skipping the batches of others; split the data into more shards than "
-    "all learners have ranks (with a Trainer, files of a `datasets` stream; see docs/train/pretraining.md), or give each "
+    "all learners have ranks (with a Trainer, files of a `datasets` stream), or give each "
     "learner its own part and pass --private-data"
 )
 
