@@ -43,7 +43,7 @@ class ModelExchange:
         """
         replaced = self.local_model.load_static(joined.static)
         # Ordinary host memory comes from one pool, from which incoming updates take two more buffers.
-        count = 4 if self.local_model.public_device.type == "cpu" and not self.local_model.is_pinned else 2
+        count = 2 if self.local_model.is_pinned else 4
         buffers = [self.local_model.new_buffer(fragment.length) for fragment in self.plan.fragments[:count]]
         for buffer in buffers:
             buffer.zero_()  # the captures use this memory again; its first use takes ten times as long as a copy

@@ -142,7 +142,6 @@ def join(
     notice_seconds: float = 25.0,
     directory: Path | str | None = None,
     tape: Path | str | None = None,
-    public_device: torch.device | str = "cpu",
     process_group: torch.distributed.ProcessGroup | None = None,
 ) -> Session:
     """Join a run and load its global weights into `model`.
@@ -217,8 +216,6 @@ def join(
             measured from the signal.
         directory: Where step() saves the global model before raising Orphaned. Defaults to the working directory.
         tape: Directory for this learner's event tape (see docs/method/lab.md). By default, no tape is written.
-        public_device: Where to keep the copy of the global model: "cpu", or the model's CUDA device. On the device it
-            takes 4 bytes per parameter, and only encoded differences cross the bus.
         process_group: The ranks that form this learner. Defaults to all ranks of torch.distributed.
 
     Returns:
@@ -289,7 +286,6 @@ def join(
         data_hash=data_hash,
         length=length,
         share_model=share_model,
-        public_device=public_device,
         join_timeout_seconds=join_timeout_seconds,
         orphan_timeout_seconds=orphan_timeout_seconds,
         notice_seconds=notice_seconds,
@@ -299,7 +295,7 @@ def join(
     lockstep = Lockstep(link.mailbox) if mesh is None else mesh.lockstep(link, joined, split)
     sigterm = SigtermHandler()
     try:
-        local_model = LocalModel(model, joined.plan, masters, link.me.public_device)
+        local_model = LocalModel(model, joined.plan, masters)
         session = Session(link, joined, local_model, optimizer, lockstep=lockstep, sigterm=sigterm)
     except BaseException as error:
         common = lockstep.share_error(error) if isinstance(error, DilocoError) else None
@@ -885,8 +881,8 @@ class Session:
         """Temporarily load the latest global weights into the model, for example to evaluate them.
 
         The local weights are restored exactly on exit, from a copy of the trainable parameters. A large copy is kept in
-        a temporary file if a disk has room, and otherwise in host memory (see docs/train/gpus.md). With a
-        `public_device`, it is kept there. Time inside the block counts as neither training nor waiting.
+        a temporary file if a disk has room, and otherwise in host memory (see docs/train/gpus.md). Time inside
+        the block counts as neither training nor waiting.
 
         Yields:
             The version of each fragment.

@@ -1,4 +1,4 @@
-"""The f32, bf16, int8 and int4 codecs for flat f32 vectors. Results are bit-identical across devices.
+"""The f32, bf16, int8 and int4 codecs for flat f32 host vectors. Results are bit-identical across machines.
 
 Each codec is an entry in `CODECS` (see docs/method/extending.md). A payload begins with one bf16 scale (little
 endian) for each block of 128 elements, followed by the codes:
@@ -9,7 +9,7 @@ endian) for each block of 128 elements, followed by the codes:
     int4   codes -7..7, two per byte: the low nibbles carry the first half of the blocks (the larger half, if their
            number is odd), the high nibbles the second half; both in two's complement
 
-Scales are bf16, so that `code * scale` is exact in f32: eager, compiled and fused kernels on any device then agree
+Scales are bf16, so that `code * scale` is exact in f32: eager, compiled and fused kernels then agree
 exactly. For the same reason no element is divided, and inexact values are computed once for each block, in f64. A block
 whose scale would be below 2^-100 is zero. With int8 and int4, scales are rounded up, the error of an element is at most
 half its block's scale (times 1 + 2^-15, since the product before rounding is in f32), and a scale is at most
@@ -47,8 +47,6 @@ SLAB = 255 * ALIGN
 2^15 elements (the network thread must not compete with the training thread for all cores)."""
 BAND = 16 * SLAB
 """Elements whose scales are computed together on a CPU, to amortize the cost of operations on scales."""
-DEVICE_SLAB = 2**26
-"""Elements per operation on an accelerator, instead of SLAB and BAND. It only limits the size of temporaries."""
 
 _SMALLEST_BITS = 0x0D80
 _LIMIT_BITS = 0x7B80
@@ -117,7 +115,7 @@ class Codec(ABC):
             theta: The learner's current fragment, f32 of shape (n,).
 
         Returns:
-            The payload, 1-D uint8 on the inputs' device.
+            The payload, 1-D uint8.
 
         Raises:
             Malformed: See `encode`.
@@ -129,7 +127,7 @@ class Codec(ABC):
         """Decode an outer gradient.
 
         Args:
-            anchor: The delta's anchor, f32 of shape (n,). Unless `needs_anchor` is set, only its length and device are
+            anchor: The delta's anchor, f32 of shape (n,). Unless `needs_anchor` is set, only its length is
                 used.
             payload: The result of `encode_delta`.
 
@@ -140,7 +138,7 @@ class Codec(ABC):
             Malformed: See `decode`.
         """
         delta = torch.empty_like(anchor)
-        self.decode(payload_tensor(payload, anchor.device), None, delta)
+        self.decode(payload_tensor(payload), None, delta)
         return delta
 
     @torch.no_grad()
@@ -168,8 +166,8 @@ class Codec(ABC):
         Raises:
             Malformed: See `decode`.
         """
-        new = new_vector(len(public)) if public.device.type == "cpu" else torch.empty_like(public)
-        self.decode(payload_tensor(payload, public.device), public, new)
+        new = new_vector(len(public))
+        self.decode(payload_tensor(payload), public, new)
         return new
 
     def select_blocks(self, payload: Tensor, length: int, selections: Sequence[Tensor]) -> Iterator[Tensor]:
@@ -208,11 +206,7 @@ class Codec(ABC):
 
     def _encoded(self, start: Tensor, end: Tensor) -> Tensor:
         _check_pair(start, end)
-        most_bytes = self.most_bytes(len(start))
-        if start.device.type == "cpu":
-            payload = new_vector(most_bytes, torch.uint8)
-        else:
-            payload = start.new_empty(most_bytes, dtype=torch.uint8)
+        payload = new_vector(self.most_bytes(len(start)), torch.uint8)
         return payload[: self.encode(start, end, payload)]
 
 
@@ -242,7 +236,7 @@ class F32(Codec):
     @torch.no_grad()
     def decode_delta(self, anchor: Tensor, payload: Buffer) -> Tensor:
         delta = torch.empty_like(anchor, dtype=torch.float64)
-        self.decode(payload_tensor(payload, anchor.device), None, delta)
+        self.decode(payload_tensor(payload), None, delta)
         for part in slabs(delta):
             torch.sub(anchor[part], delta[part], out=delta[part])
         return delta
@@ -287,7 +281,7 @@ class BlockQuantized(Codec):
         return blocks * 2 + ((blocks + 1) // 2 if self._packed else blocks) * ALIGN
 
     def encode(self, start: Tensor, end: Tensor, payload: Tensor) -> int:
-        room = torch.empty_like(end[: _size(end, BAND)])
+        room = torch.empty_like(end[:BAND])
         for part, scales, codes, high in self._block_runs(payload, len(end), BAND):
             values = room[: part.stop - part.start]
             found = self._subtract(start[part], end[part], values)
@@ -325,7 +319,6 @@ class BlockQuantized(Codec):
         blocks = length // ALIGN
         middle = (blocks + 1) // 2 * ALIGN if self._packed else length
         scales, codes = payload[: blocks * 2].view(torch.bfloat16), payload[blocks * 2 :].view(torch.int8)
-        size = _size(payload, size)
         for first, last in ((0, middle), (middle, length)):
             for part in _slices(first, last, size):
                 own = scales[part.start // ALIGN : part.stop // ALIGN]
@@ -334,7 +327,7 @@ class BlockQuantized(Codec):
     def _subtract(self, start: Tensor, end: Tensor, out: Tensor) -> Tensor:
         """Write end - start to `out` and return the block scales. Raise Malformed if a value is non-finite."""
         tops = end.new_empty(len(end) // ALIGN)
-        sizes = torch.empty_like(end[: _size(end, SLAB)])
+        sizes = torch.empty_like(end[:SLAB])
         for part in slabs(out):
             difference = torch.sub(end[part], start[part], out=out[part])
             magnitudes = torch.abs(difference, out=sizes[: len(difference)]).view(-1, ALIGN)
@@ -353,7 +346,7 @@ class Int4(BlockQuantized):
 
     def encode(self, start: Tensor, end: Tensor, payload: Tensor) -> int:
         int4 = kernels.int4
-        if int4 is None or payload.device.type != "cpu":
+        if int4 is None:
             return super().encode(start, end, payload)
         self._check_lengths(payload, start, end)
         int4.check(int4.encode(start.numpy(), end.numpy(), payload.numpy()))
@@ -361,7 +354,7 @@ class Int4(BlockQuantized):
 
     def decode(self, payload: Tensor, start: Tensor | None, out: Tensor) -> None:
         int4 = kernels.int4
-        if int4 is None or payload.device.type != "cpu":
+        if int4 is None:
             super().decode(payload, start, out)
             return
         _check_size(payload, self.most_bytes(len(out)))
@@ -404,7 +397,7 @@ def register(codec: Codec) -> None:
 
 def slabs(vector: Tensor) -> Iterator[slice]:
     """Yield slices that cover a flat vector. An operation on one slice stays in the cache and the calling thread."""
-    return _slices(0, len(vector), _size(vector, SLAB))
+    return _slices(0, len(vector), SLAB)
 
 
 # --- quantizing ------------------------------------------------------------------------------------------------------
@@ -425,10 +418,7 @@ def block_codes(blocks: Tensor, inverse: Tensor) -> Tensor:
     `inverse` is a column of 1 / scale. `blocks` is overwritten.
     """
     blocks.mul_(inverse)
-    if blocks.device.type == "cpu":
-        blocks.add_(_ROUNDER).sub_(_ROUNDER)  # equals round_(), which would start a pool of threads
-    else:
-        blocks.round_()  # a sum could be fused with the product there, and would then round once instead of twice
+    blocks.add_(_ROUNDER).sub_(_ROUNDER)  # equals round_(), which would start a pool of threads
     return blocks.to(torch.int8)
 
 
@@ -443,24 +433,20 @@ def _blocks(length: int) -> int:
     return length // ALIGN
 
 
-def _size(vector: Tensor, size: int) -> int:
-    return size if vector.device.type == "cpu" else DEVICE_SLAB
-
-
 def _slices(first: int, last: int, size: int) -> Iterator[slice]:
     for start in range(first, last, size):
         yield slice(start, min(start + size, last))
 
 
 # --- checks ----------------------------------------------------------------------------------------------------------
-def payload_tensor(payload: Buffer, device: torch.device) -> Tensor:
-    """Return a payload as a 1-D uint8 tensor on `device`. Read-only memory is copied, because torch rejects it."""
+def payload_tensor(payload: Buffer) -> Tensor:
+    """Return a payload as a 1-D uint8 tensor. Read-only memory is copied, because torch rejects it."""
     if not isinstance(payload, Tensor):
         view = memoryview(payload).cast("B")
         if not view:
-            return torch.empty(0, dtype=torch.uint8, device=device)
+            return torch.empty(0, dtype=torch.uint8, device="cpu")
         payload = torch.frombuffer(bytearray(view) if view.readonly else view, dtype=torch.uint8)
-    return payload.to(device)
+    return payload
 
 
 def _check_size(payload: Tensor, expected: int) -> None:

@@ -176,17 +176,6 @@ def _use_stream(stream: torch.Stream) -> Iterator[None]:
         torch.accelerator.set_stream(current)  # set_stream() also selects the stream's device
 
 
-@contextmanager
-def own_stream(device: torch.device) -> Iterator[None]:
-    """Give the calling thread its own stream, so that its work on `device` does not queue behind training."""
-    if not is_asynchronous(device):
-        yield
-        return
-    torch.accelerator.synchronize(device)  # another thread may still be writing the tensors that this one will read
-    with _use_stream(torch.Stream(device)):
-        yield
-
-
 def mark_in_use(tensor: Tensor) -> None:
     """Keep the allocator from reusing a tensor of another stream before the current stream has read it."""
     if is_asynchronous(tensor.device):

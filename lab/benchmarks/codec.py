@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from decoupled_diloco.common.tensors import kernels
 from decoupled_diloco.common.tensors.codec import CODECS, Codec
-from decoupled_diloco.common.tensors.device import select_device
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragments import ALIGN
 
@@ -19,17 +18,13 @@ from .timing import COPY_BYTES, medians
 
 
 def bench_codec(plan: CodecBench) -> Result:
-    """Measure all codecs on one thread, and int4 without the compiled kernels too.
-
-    Raises:
-        SettingError: The device is unavailable.
-    """
-    device, length = select_device(plan.device), max(1, round(plan.million * 1e6 / ALIGN)) * ALIGN
+    """Measure all codecs on one thread, and int4 without the compiled kernels too."""
+    length = max(1, round(plan.million * 1e6 / ALIGN)) * ALIGN
     torch.set_num_threads(1)
     kernels.load_kernels(length)
     generator = torch.Generator().manual_seed(0)
-    public = torch.randn(length, generator=generator).to(device)
-    target = public + torch.randn(length, generator=generator).to(device) * 1e-3
+    public = torch.randn(length, generator=generator)
+    target = public + torch.randn(length, generator=generator) * 1e-3
     room = torch.empty_like(public)
     calls: dict[str, Callable[[], object]] = {"copy": lambda: room.copy_(public), "digest": lambda: digest(public)}
     moved = {"copy": COPY_BYTES, "digest": 4.0}
@@ -40,10 +35,10 @@ def bench_codec(plan: CodecBench) -> Result:
         least = (4 + size, 12 + size, 4 + size) if codec.needs_anchor else (8 + size, 4 + size, 8 + size)
         calls |= {f"{name} {verb}": call for verb, call in work.items()}
         moved |= {f"{name} {verb}": each for verb, each in zip(work, least, strict=True)}
-        if name == "int4" and kernels.int4 is not None and device.type == "cpu":
+        if name == "int4" and kernels.int4 is not None:
             calls |= {f"{name} {verb}, torch": partial(without_kernels, call) for verb, call in work.items()}
             moved |= {f"{name} {verb}, torch": each for verb, each in zip(work, least, strict=True)}
-    seconds = medians(calls, device)
+    seconds = medians(calls)
     rows: dict[str, Any] = {
         name: {
             "ns_per_parameter": round(each / length * 1e9, 3),
@@ -54,8 +49,8 @@ def bench_codec(plan: CodecBench) -> Result:
     }
     return Result(
         bench="codec",
-        title=f"codecs: {length / 1e6:.3g} million parameters, {device}, one thread",
-        metrics={"parameters": length, "device": str(device), "work": rows},
+        title=f"codecs: {length / 1e6:.3g} million parameters, one thread",
+        metrics={"parameters": length, "work": rows},
         columns=("work", "ns/parameter", "copies", "floor"),
         rows=[(name, *(f"{value:.2f}" for value in row.values())) for name, row in rows.items()],
         note="copies: time relative to a plain copy of the f32 vector. floor: bytes that must be read and "

@@ -41,7 +41,7 @@ def bench_merge(plan: MergeBench) -> Result:
             calls[f"{count}, torch"], least[f"{count}, torch"] = partial(without_kernels, merge), least[f"{count}"]
     hidden, hidden_payloads = _fragment(round(plan.million * 1e6), HIDDEN_WIDTH, "hidden")
     calls["4, flattened"], least["4, flattened"] = partial(hidden.merge, 0, hidden_payloads[:4], [1.0] * 4), least["4"]
-    seconds = medians(calls, public.device, rounds=3)
+    seconds = medians(calls, rounds=3)
     seconds["4, flattened"] *= len(public) / len(hidden.public[0])  # whole matrices make the fragments differ in size
     rows: dict[str, Any] = {
         name: {

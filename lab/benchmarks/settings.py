@@ -18,8 +18,6 @@ class CodecBench(Settings):
 
     million: float = setting(8.0, above=0, at_most=100_000)
     """Number of parameters, in millions."""
-    device: str = "cpu"
-    """Device on which learners encode and decode: cpu or cuda."""
 
 
 @dataclass(frozen=True, kw_only=True)

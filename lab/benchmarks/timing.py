@@ -11,29 +11,23 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from statistics import median
 
-import torch
-from decoupled_diloco.common.tensors.device import synchronize
-
 ROUNDS = 7
 COPY_BYTES = 8
 """Bytes that a copy of an f32 vector reads and writes for each element."""
 
 
-def medians(calls: Mapping[str, Callable[[], object]], device: torch.device, rounds: int = ROUNDS) -> dict[str, float]:
+def medians(calls: Mapping[str, Callable[[], object]], rounds: int = ROUNDS) -> dict[str, float]:
     """Return the median seconds of each call. Calls are interleaved, so that other load affects them equally.
 
-    On a CPU device, this is the CPU time of the calling thread.
+    This is the CPU time of the calling thread.
     """
     seconds: dict[str, list[float]] = {name: [] for name in calls}
-    clock = time.thread_time if device.type == "cpu" else time.perf_counter
     for turn in range(rounds + 1):
         for name, call in calls.items():
-            synchronize([device])
-            began = clock()
+            began = time.thread_time()
             call()
-            synchronize([device])
             if turn:  # the first call is a warm-up
-                seconds[name].append(clock() - began)
+                seconds[name].append(time.thread_time() - began)
     return {name: median(each) for name, each in seconds.items()}
 
 

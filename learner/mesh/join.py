@@ -67,7 +67,6 @@ class Mesh:
         key: KeySource | None,
         initial_model: LocalModelOf,
         data_hash: str,
-        public_device: torch.device | str,
         provenance: Provenance,
         **more: Any,
     ) -> tuple[SessionLink, Joined]:
@@ -76,8 +75,6 @@ class Mesh:
         The arguments and errors are those of the single-process `connect`.
         """
         try:
-            if str(public_device) != "cpu":
-                raise SettingError("a multi-process learner keeps its public model in host memory; omit public_device")
             # Validate the options here, so that all ranks learn of an invalid one before rank 0 joins.
             config = LearnerConfig(broker=address, run=run, name=name or "learner", **(more | {"tape": None}))
             layout = layout_to_send(entries)

@@ -17,7 +17,6 @@ from torch import Tensor
 
 from ...common.errors import Malformed
 from ...common.tensors.codec import Codec, payload_tensor
-from ...common.tensors.device import CPU
 from ...common.tensors.flat_vectors import bytes_of, new_vector
 from ...common.tensors.fragments import Fragment, Plan
 from ...common.tensors.static_tensor_format import static_tensors
@@ -111,7 +110,7 @@ class OtherShards:
         Raises:
             Malformed: Any rank finds the payload invalid.
         """
-        whole = payload_tensor(payload, CPU)
+        whole = payload_tensor(payload)
         kept = [*awaited] if base.digest in awaited else [*awaited, base.digest]  # the update may yet be rejected
         command = ["apply_step", fragment.index, codec.name, base.digest, digest, kept]
         if self.is_sharded(fragment):

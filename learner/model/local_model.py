@@ -19,8 +19,6 @@ from ...common.tensors.device import (
     Events,
     download,
     is_asynchronous,
-    mark_in_use,
-    record_events,
     synchronize,
     upload,
     wait_for,
@@ -75,12 +73,9 @@ class LocalModel:
         model: nn.Module,
         plan: Plan,
         masters: Mapping[str, Tensor] | None = None,
-        public_device: torch.device = torch.device("cpu"),  # noqa: B008 it is immutable
     ) -> None:
-        """`public_device` holds this learner's copy of the global model, and the fragments copied for upload."""
         self.model = model
         self.plan = plan
-        self.public_device = public_device
         self.all_entries = inventory(model, masters=masters)
         """Trained and static tensors, in the model's order."""
         self._entries = {entry.name: entry for entry in self.all_entries}
@@ -125,14 +120,14 @@ class LocalModel:
     @cached_property
     def is_pinned(self) -> bool:
         """Whether fragments pass through pinned memory on their way between the model and the public model."""
-        return self.public_device.type == "cpu" and any(map(is_asynchronous, self.devices))
+        return any(map(is_asynchronous, self.devices))
 
     # --- out of the model --------------------------------------------------------------------------------------------
     def new_buffer(self, length: int) -> Tensor:
-        """Allocate an uninitialized flat f32 vector on `public_device`."""
-        if self.public_device.type == "cpu" and not self.is_pinned:
+        """Allocate an uninitialized flat f32 vector on the host."""
+        if not self.is_pinned:
             return new_vector(length)
-        return torch.empty(length, dtype=torch.float32, device=self.public_device, pin_memory=self.is_pinned)
+        return torch.empty(length, dtype=torch.float32, device=CPU, pin_memory=True)
 
     def capture(self, fragment: Fragment, out: Tensor) -> Events:
         """Copy the fragment into the flat f32 buffer `out`. The padding between tensors is not written.
@@ -140,11 +135,10 @@ class LocalModel:
         On a GPU the copy is only queued, ahead of the next inner step: wait for the returned events, in another thread,
         before reading `out`.
         """
-        leaves_the_device = self.public_device.type == "cpu" and self.devices != {CPU}
-        if leaves_the_device:
+        if self.devices != {CPU}:
             return download(views(fragment, out), self.sources(fragment))
         copy_all(views(fragment, out), self.sources(fragment))
-        return record_events([out.device])
+        return ()
 
     def vector(self, fragment: Fragment) -> Tensor:
         """Return the fragment's values as a new flat f32 host vector with zero padding. Waits for the device."""
@@ -176,8 +170,7 @@ class LocalModel:
 
     def _incoming(self, fragment: Fragment, public: Tensor) -> list[Tensor]:
         """Return the tensors of a public vector, each on the device of the model's tensor."""
-        if self.devices == {public.device}:
-            mark_in_use(public)  # it belongs to the network thread's stream
+        if self.devices == {CPU}:
             return views(fragment, public)
         if not self.is_pinned:
             return upload(views(fragment, public), self.sources(fragment))[0]
@@ -257,10 +250,7 @@ class LocalModel:
     @torch.no_grad()
     def keep_parameters(self, *, masters: bool = False) -> list[Tensor]:
         """Return copies of the trainable parameters (or their `masters`) and averaged buffers, for `put_back`."""
-        tensors = self._merged_tensors(masters)
-        if self.public_device.type != "cpu":  # the script has chosen speed over device memory
-            return [tensor.to(self.public_device, copy=True) for tensor in tensors]
-        return temporary_copies(tensors)
+        return temporary_copies(self._merged_tensors(masters))
 
     @outside_inference_mode
     @torch.no_grad()

@@ -10,8 +10,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-import torch
-
 from ...common.config import LearnerConfig
 from ...common.log import get_logger
 from ...common.redaction import KeySource, is_invitation, key_source
@@ -43,7 +41,6 @@ def connect(
     key: KeySource | str | None,
     initial_model: InitialModelOf | None = None,
     data_hash: str = "",
-    public_device: torch.device | str = "cpu",
     provenance: Provenance | None = None,
     make_link: Callable[[LearnerConfig, Identity, InitialModelOf | None], Link] = Link,
     **more: Any,
@@ -69,7 +66,6 @@ def connect(
         observer=initial_model is None,
         length=config.length,
         share_model=config.share_model,
-        public_device=public_device,
     )
     link = make_link(config, me, initial_model)
     return link, await_joined(link)

@@ -49,7 +49,7 @@ from ...common.net.sockets import (
     route_problem_of,
 )
 from ...common.process.limits import limit_of
-from ...common.tensors.device import make_current, own_stream
+from ...common.tensors.device import make_current
 from ..length import may_stop
 from ..protocol.core import LearnerCore
 from ..protocol.heartbeat import ByteCounts
@@ -159,8 +159,7 @@ class Link:
             torch.set_flush_denormal(False)  # threads inherit it, and all processes must compute the same bits
             with contexts_for(self._addresses) as contexts:
                 try:
-                    with own_stream(self.me.public_device):
-                        self._follow_leader(contexts)
+                    self._follow_leader(contexts)
                 except BaseException as failure:  # noqa: BLE001 the training thread raises it
                     self._report(failure)  # a waiting join must not depend on how long closing takes
         except BaseException as failure:  # noqa: BLE001 as above

@@ -1,4 +1,4 @@
-"""Settings for background threads that keep them from taking the training thread's cores and CUDA stream."""
+"""Settings for background threads that keep them from taking the training thread's cores."""
 
 from __future__ import annotations
 

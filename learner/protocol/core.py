@@ -353,7 +353,7 @@ class LearnerCore:
 
     def new_model(self, plan: Plan, codec_down: str, term: int, static_bytes: int) -> PublicModel:
         """Create an empty copy of the public model. The mesh overrides this to hold only one rank's shards."""
-        return PublicModel(plan, codec_down, term, static_bytes, self.me.public_device)
+        return PublicModel(plan, codec_down, term, static_bytes)
 
     # --- the public model --------------------------------------------------------------------------------------------
     def _on_fragment(self, message: Update | Keyframe, now: float) -> None:

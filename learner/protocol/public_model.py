@@ -16,7 +16,6 @@ from ...common.errors import Malformed
 from ...common.net.messages import FETCH_WINDOW, Keyframe, Update
 from ...common.net.transfer import Fetcher
 from ...common.tensors.codec import CODECS, check_finite
-from ...common.tensors.device import synchronize
 from ...common.tensors.digests import digest, model_hash, version_digest
 from ...common.tensors.fragments import Fragment, Plan
 from ..state.mailbox import PublicFragment
@@ -36,8 +35,7 @@ class Request:
 class PublicModel:
     """A process's copy of the model that the syncer publishes. It starts empty, with every fragment to be fetched.
 
-    `static_bytes` is the size of the static tensors to fetch, or 0 if there are none or they are already held. `device`
-    holds the vectors.
+    `static_bytes` is the size of the static tensors to fetch, or 0 if there are none or they are already held.
     """
 
     def __init__(
@@ -46,9 +44,7 @@ class PublicModel:
         codec_down: str,
         term: int,
         static_bytes: int = 0,
-        device: torch.device = torch.device("cpu"),  # noqa: B008 it is immutable
     ) -> None:
-        self._device = device
         self.plan = plan
         self.term = term
         self.static: bytes | None = None if static_bytes else b""
@@ -104,8 +100,8 @@ class PublicModel:
         return model_hash(public.vector for public in self.fragments())
 
     def hold(self, fragment: Fragment, vector: Tensor, digest: str) -> Tensor:  # noqa: ARG002 - for a mesh
-        """Return a new version's vector on its device. The mesh overrides this to scatter it over the ranks."""
-        return vector.to(self._device)
+        """Return a new version's vector. The mesh overrides this to scatter it over the ranks."""
+        return vector
 
     # --- current versions --------------------------------------------------------------------------------------------
     def note_versions(self, versions: Sequence[int], now: float) -> None:
@@ -239,7 +235,6 @@ class PublicModel:
     def decode(self, held: PublicFragment, update: Update, payload: memoryview) -> Tensor:
         """Return `held` with an update applied, or raise Malformed on a wrong digest. The mesh overrides this."""
         vector = self._copies[update.fragment].codec.apply_step(held.vector, payload)
-        synchronize([vector.device])
         self.verify(held, update, payload, vector)
         return vector
 

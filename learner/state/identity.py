@@ -18,7 +18,7 @@ from ...common.errors import Malformed, SettingError
 from ...common.hardware import Hardware, local_hardware
 from ...common.net.frames import HEADER_BYTES, decode, encode, pack_layout, unpack_layout
 from ...common.net.messages import MAX_COUNT, Hello, Who
-from ...common.tensors.device import accelerator_id, device_name, is_asynchronous
+from ...common.tensors.device import accelerator_id, device_name
 from ...common.tensors.fragments import Layout
 from ..model.tensors import TensorEntry
 
@@ -37,8 +37,6 @@ class Identity:
     host: str = ""
     pid: int = 0
     hardware: Hardware = Hardware()
-    public_device: torch.device = torch.device("cpu")
-    """The device that holds this process's copy of the global model, as published by the syncer."""
     model_device: torch.device = torch.device("cpu")
     """The device of the first trainable tensor."""
     length: ScriptLength | None = None
@@ -105,15 +103,12 @@ def identify(
     observer: bool = False,
     length: ScriptLength | None = None,
     share_model: bool = True,
-    public_device: torch.device | str = "cpu",
 ) -> Identity:
     """Create this process's identity for the model in `entries`.
 
-    Raises SettingError if the identity does not fit in a Hello, or if `public_device` is neither the CPU nor the GPU
-    that holds all trainable tensors.
+    Raises SettingError if the identity does not fit in a Hello.
     """
     device = next(entry.source.device for entry in entries if entry.kind == "trainable")
-    public_device = _public_device(entries, public_device)
     me = Identity(
         run=run,
         name=name,
@@ -127,7 +122,6 @@ def identify(
         hardware=local_hardware(accelerator_id(device)),
         length=length,
         share_model=share_model,
-        public_device=public_device,
         model_device=device,
     )
     try:
@@ -135,20 +129,6 @@ def identify(
     except (Malformed, ValueError, TypeError) as error:
         raise SettingError(f"{name} cannot join run {run}, which would reject its Hello: {error}") from error
     return me
-
-
-def _public_device(entries: Sequence[TensorEntry], wanted: torch.device | str) -> torch.device:
-    """Resolve `wanted` to the CPU or to the GPU of all trainable tensors, or raise SettingError."""
-    devices = {entry.source.device for entry in entries if entry.kind == "trainable"}
-    if str(wanted) == "cpu":
-        return torch.device("cpu")
-    device: torch.device = next(iter(devices))
-    if len(devices) == 1 and is_asynchronous(device) and str(wanted) in {device.type, str(device)}:
-        return device
-    raise SettingError(
-        f"public_device={wanted}, but the model is on {', '.join(sorted(map(str, devices)))}; pass the one CUDA or "
-        "XPU device that holds the whole model, or 'cpu'"
-    )
 
 
 def _plain(text: str, most: int) -> str:

@@ -11,7 +11,6 @@ import shlex
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
 from itertools import product
 from typing import get_args
 
@@ -24,7 +23,7 @@ from ...common.net.frames import split
 from ...common.net.messages import Call, Update
 from ...common.process.run_module import module_command
 from ...common.tensors.codec import CODECS, BlockQuantized
-from ...common.tensors.device import CPU, describe_backend, device_name, is_asynchronous, own_stream, select_device
+from ...common.tensors.device import describe_backend, device_name, is_asynchronous, select_device
 from ...common.tensors.digests import digest, version_digest
 from ...common.tensors.flat_vectors import bytes_of, cast_through, holes, rows_of, views
 from ...common.tensors.fragmentation import balanced_plan
@@ -100,37 +99,24 @@ def check_data_path(device: torch.device) -> Check:
     name = device_name(device)
     about = f"{name} ({'asynchronous' if is_asynchronous(device) else 'blocking'} copies)"
     metrics = {"device": name}
-    public_devices = [CPU, device] if is_asynchronous(device) else [CPU]
-    for public_device, codec, adopt in product(public_devices, CODECS, get_args(AdoptName)):
+    for codec, adopt in product(CODECS, get_args(AdoptName)):
         try:
-            with _network_thread(public_device) as network:
-                learner = _Learner(RunSettings(codec_up=codec, codec_down=codec, adopt=adopt), device, public_device)
+            with ThreadPoolExecutor(1) as network:
+                learner = _Learner(RunSettings(codec_up=codec, codec_down=codec, adopt=adopt), device)
                 problem = learner.run_cycle(network)
         except (RuntimeError, Malformed) as error:  # torch reports all device errors as RuntimeError
             problem = f"{type(error).__name__}: {error}".splitlines()[0]
         if problem:
-            case = f"codec {codec}, --adopt {adopt}, public model on {public_device}"
+            case = f"codec {codec}, --adopt {adopt}"
             remedy = "do not train on this device; try a different driver or PyTorch build"
             return Check("device", "fail", f"{about}: {problem} ({case}); {remedy}", metrics)
     return Check("device", "ok", f"{about}: capture, encoding and adoption match the CPU reference", metrics)
 
 
-@contextmanager
-def _network_thread(public_device: torch.device) -> Iterator[Executor]:
-    """Yield an executor whose one thread has its own device stream, like a learner's network thread."""
-    with ThreadPoolExecutor(1) as thread:
-        stream = ExitStack()
-        thread.submit(stream.enter_context, own_stream(public_device)).result()
-        try:
-            yield thread
-        finally:
-            thread.submit(stream.close).result()
-
-
 class _Learner:
     """A learner without a network. It encodes deltas and applies updates on `device`, for comparison with the CPU."""
 
-    def __init__(self, settings: RunSettings, device: torch.device, public_device: torch.device) -> None:
+    def __init__(self, settings: RunSettings, device: torch.device) -> None:
         # Mixed dtypes, and sizes that leave holes between the tensors of a fragment.
         layers = [nn.Linear(97, 101, dtype=dtype) for dtype in 2 * (torch.float32, torch.bfloat16, torch.float16)]
         self.model = nn.Sequential(*layers).to(device)
@@ -140,8 +126,8 @@ class _Learner:
         self.me = Identity(run=settings.run, name="doctor", incarnation=1, layout=self.plan.layout)
         self.mailbox = Mailbox()
         self.counters = Counters(self.me.who, self.plan.P)
-        self.public = PublicModel(self.plan, settings.codec_down, TERM, device=public_device)
-        self.local = LocalModel(self.model, self.plan, public_device=public_device)
+        self.public = PublicModel(self.plan, settings.codec_down, TERM)
+        self.local = LocalModel(self.model, self.plan)
         codec = CODECS[settings.codec_up]
         self.reference = BlockQuantized(codec.name, codec.levels) if isinstance(codec, BlockQuantized) else codec
         """The codec that computes the expected results. It never uses the compiled kernels."""

@@ -176,7 +176,7 @@ class GlobalModel:
             raise Malformed("codec", f"{codec}, but the run uses {part.codec(self.settings.codec_up)}")
         anchor = self.anchor(fragment, base_version)
         if codec == "int4":
-            delta = payload_tensor(payload, torch.device("cpu"))
+            delta = payload_tensor(payload)
         else:
             delta = CODECS[codec].decode_delta(self.public[fragment] if anchor is None else anchor, payload)
         return delta, norm(delta, part.length)
@@ -251,7 +251,7 @@ class GlobalModel:
         """
         version = self.versions[fragment]
         old = self.public[fragment]
-        step = payload_tensor(payload, torch.device("cpu"))
+        step = payload_tensor(payload)
         new = CODECS[codec].apply_step(old, step)
         state = self.optimizer_state[fragment]
         if not self.plan.fragments[fragment].is_averaged:

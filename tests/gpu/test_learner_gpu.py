@@ -7,7 +7,6 @@ from pathlib import Path
 import mesh_training
 import pytest
 import torch
-from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.device import Events, is_asynchronous
 from decoupled_diloco.common.tensors.flat_vectors import copy_all, holes
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
@@ -19,7 +18,7 @@ from decoupled_diloco.learner.session import join
 from decoupled_diloco.monitor.doctor.device import check_device
 from manual_syncer import ManualSyncer, settings
 from ranks import results, run_ranks
-from session_mailbox import mailbox_of, wait_for_call, wait_for_update
+from session_mailbox import wait_for_call, wait_for_update
 from simulated_gpu.controls import MODE
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
@@ -32,27 +31,23 @@ pytestmark = [
 ]
 WIDTH = 512 if MODE else 4096
 IS_ASYNCHRONOUS = torch.cuda.is_available() and is_asynchronous(torch.device("cuda"))
-PUBLIC_DEVICES = ["cpu", "cuda"] if IS_ASYNCHRONOUS else ["cpu"]
 
 
-def local_model_of(dtype: torch.dtype, public_device: str = "cpu") -> tuple[nn.Module, LocalModel]:
+def local_model_of(dtype: torch.dtype) -> tuple[nn.Module, LocalModel]:
     model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 3)).to("cuda", dtype)
-    return model, LocalModel(model, balanced_plan(layout_of(model), 1), public_device=torch.device(public_device))
+    return model, LocalModel(model, balanced_plan(layout_of(model), 1))
 
 
 def capture(local_model: LocalModel) -> tuple[Tensor, Events]:
     fragment = local_model.plan.fragments[0]
     out = local_model.new_buffer(fragment.length)
-    assert out.is_cuda or out.is_pinned() == IS_ASYNCHRONOUS
+    assert out.is_pinned() == IS_ASYNCHRONOUS
     return out, local_model.capture(fragment, out)
 
 
-@pytest.mark.parametrize("public_device", PUBLIC_DEVICES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_queued_capture_holds_the_model_as_it_was_although_training_went_on(
-    dtype: torch.dtype, public_device: str
-) -> None:
-    model, local_model = local_model_of(dtype, public_device)
+def test_a_queued_capture_holds_the_model_as_it_was_although_training_went_on(dtype: torch.dtype) -> None:
+    model, local_model = local_model_of(dtype)
     fragment = local_model.plan.fragments[0]
     before = local_model.vector(fragment)
     busy = torch.randn(2 * WIDTH, 2 * WIDTH, device="cuda")
@@ -97,12 +92,6 @@ def test_the_doctor_finds_that_the_device_matches_the_cpu() -> None:
     assert [check.line() for check in check_device("cuda") if check.status != "ok"] == []
 
 
-@pytest.mark.skipif(IS_ASYNCHRONOUS, reason="this device can hold the public model")
-def test_a_device_with_blocking_copies_cannot_hold_the_public_model() -> None:
-    with pytest.raises(SettingError, match="public_device=cuda"):
-        join(nn.Linear(2, 2).cuda(), None, address="tcp://127.0.0.1:1", run="gpu", public_device="cuda")
-
-
 def test_a_copy_into_mixed_dtypes_keeps_the_values() -> None:
     targets = [torch.zeros(WIDTH, dtype=dtype, device="cuda") for dtype in (torch.float32, torch.bfloat16)]
     sources = [torch.randn(WIDTH, device="cuda") for _ in targets]
@@ -120,19 +109,17 @@ def test_a_loss_on_the_device_is_noticed_without_waiting_for_it() -> None:
     assert watch.value == 2.0
 
 
-@pytest.mark.parametrize("public_device", PUBLIC_DEVICES)
-def test_a_session_on_a_device_answers_adopts_and_ends(public_device: str) -> None:
-    train_in_a_run(nn.Linear(64, 64).cuda(), public_device)
+def test_a_session_on_a_device_answers_adopts_and_ends() -> None:
+    train_in_a_run(nn.Linear(64, 64).cuda())
 
 
-@pytest.mark.parametrize("public_device", PUBLIC_DEVICES)
-def test_a_model_that_fsdp2_has_sharded_does_so_too(public_device: str, tmp_path: Path) -> None:
+def test_a_model_that_fsdp2_has_sharded_does_so_too(tmp_path: Path) -> None:
     torch.cuda.set_device(0)
     torch.distributed.init_process_group("nccl", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
     try:
         model = nn.Linear(64, 64).cuda()
         fully_shard(model)
-        train_in_a_run(model, public_device)
+        train_in_a_run(model)
     finally:
         torch.distributed.destroy_process_group()
 
@@ -144,14 +131,14 @@ def test_two_processes_that_share_a_device_are_one_learner(tmp_path: Path, monke
     assert captures == adoptions == [True] * (mesh_training.STEPS // 2)
 
 
-def train_in_a_run(model: nn.Module, public_device: str) -> None:
+def train_in_a_run(model: nn.Module) -> None:
     def weight() -> Tensor:
         return own_part(model.get_parameter("weight")).cpu().view(-1)
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     quantized = settings(run="gpu", codec_up="int4", codec_down="int4")
     with running_broker() as address, ManualSyncer(address, quantized) as syncer:
-        with join(model, optimizer, address=address, name="me", run="gpu", public_device=public_device) as session:
+        with join(model, optimizer, address=address, name="me", run="gpu") as session:
 
             def step() -> bool:
                 loss = model(torch.randn(8, 64, device="cuda")).square().mean()
@@ -164,7 +151,6 @@ def train_in_a_run(model: nn.Module, public_device: str) -> None:
             wait_for_call(session, syncer.call())
             step()
             assert syncer.delta().norm > 0
-            assert mailbox_of(session).public[0].vector.device.type == public_device
             new = syncer.merge()
             wait_for_update(session, 0, 1)
             step()

@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 import torch
 from decoupled_diloco.common.config import LearnerConfig
-from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.frames import decode, encode
 from decoupled_diloco.common.net.messages import (
     MAX_COUNT,
@@ -33,7 +32,6 @@ from decoupled_diloco.learner.state.counters import Counts
 from decoupled_diloco.learner.state.identity import Identity, identify, layout_to_send
 from decoupled_diloco.learner.state.mailbox import Mailbox, PublicFragment, TrainingStatus
 from decoupled_diloco.learner.state.timing import StepTimes
-from facts import raises_with
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import nn
@@ -183,10 +181,3 @@ def test_a_hello_from_a_host_of_any_name_decodes(host: str, monkeypatch: pytest.
     sent = decode(encode(me.hello))
     assert isinstance(sent, Hello)
     assert len(sent.host) == min(255, len(host))
-
-
-def test_a_public_device_that_does_not_hold_the_model_is_refused() -> None:
-    model = nn.Linear(2, 2)
-    entries = inventory(model, torch.optim.SGD(model.parameters(), lr=0.1), None, None)
-    with raises_with(SettingError, "public_device=cuda", "cpu"):
-        identify("r", "me", entries, layout_to_send(entries), public_device="cuda")
