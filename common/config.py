@@ -575,8 +575,9 @@ class BrokerConfig(Settings):
     """TCP port to listen on. It is the only port that learners and syncers need to reach."""
     max_connections: int = setting(4096, at_least=4)
     """Maximum number of connections; a learner uses four. Unauthenticated connections are evicted first."""
-    queue_mib: int = setting(256, at_least=1)
-    """Maximum MiB of messages to queue for one slow receiver. Further messages are dropped."""
+    queue_mib: int = setting(640, at_least=1)
+    """Maximum MiB of messages to queue for one slow receiver. Further messages are dropped. The default holds two
+    int4 updates of a 14 B model in 24 fragments."""
     keys: Path | None = None
     """The broker's key folder, created by `diloco keys new`. If omitted, clients are not authenticated."""
     insecure: bool = False

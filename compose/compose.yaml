@@ -163,7 +163,7 @@ services:
       test: find /tmp/healthy -mmin -0.5 | grep -q . || { diloco doctor --quick && touch /tmp/healthy; }
     deploy:
       resources:
-        limits: {memory: "${DILOCO_BROKER_MEMORY:-1g}", cpus: "${DILOCO_BROKER_CPUS:-0}"}
+        limits: {memory: "${DILOCO_BROKER_MEMORY:-2g}", cpus: "${DILOCO_BROKER_CPUS:-0}"}
 
   syncer:
     <<: *supervised

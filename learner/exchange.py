@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from torch.profiler import record_function
+
 from ..common.net.messages import Call
 from ..common.tensors.device import synchronize, wait_for
 from .model.local_model import LocalModel
@@ -60,7 +62,8 @@ class ModelExchange:
         for arrival in arrivals:
             if is_waiting or is_backlog:
                 self.local_model.wait_for_writes()
-            kept_since = self._write(arrival, may_keep_progress=not reset)
+            with record_function("diloco::adopt"):
+                kept_since = self._write(arrival, may_keep_progress=not reset)
             self.anchors[arrival.fragment] = arrival.public
             self.counters.adopted(arrival.fragment, arrival.public.version, kept_since)
         if reset:
@@ -147,6 +150,7 @@ class ModelExchange:
         anchor = self.anchors[call.fragment]
         is_read = self._mailbox.sends(call.fragment) or self._keeps_capture(call)
         theta = self.local_model.new_buffer(fragment.length if is_read else 0)
-        ready = self.local_model.capture(fragment, theta) if is_read else ()
+        with record_function("diloco::capture"):
+            ready = self.local_model.capture(fragment, theta) if is_read else ()
         since, until = self.counters.captured(call)
         return Capture(call, anchor.version, anchor.vector, theta, since, until, ready)

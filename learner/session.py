@@ -470,12 +470,8 @@ class Session:
         # 2. Adopt the fragments that have arrived, and capture those that the syncer has called for.
         pending = self._lockstep.boundary(step.tokens, finite=step.is_finite)
         self._evaluated = None
-        try:
+        with self._leaving_if_out_of_memory():
             self._boundaries.handle(pending)
-        except torch.OutOfMemoryError as error:
-            self.abort(error)  # a fragment may be half written, so this learner must not upload anything more
-            fragment_bytes = 4 * max(fragment.length for fragment in self.plan.fragments)
-            raise LimitReached(_OUT_OF_MEMORY.format(self.name, size(fragment_bytes))) from error
         self._sharing.check(self._link.mailbox.rows, self.local_steps)
         self._recorder.end_call()
 
@@ -487,7 +483,17 @@ class Session:
 
     def _wait_for_end(self) -> None:
         """Wait for the final model after the last step. The simulator overrides this, because it must not block."""
-        self._boundaries.wait_for_end(has_data=True)
+        with self._leaving_if_out_of_memory():
+            self._boundaries.wait_for_end(has_data=True)
+
+    @contextmanager
+    def _leaving_if_out_of_memory(self) -> Iterator[None]:
+        try:
+            yield
+        except torch.OutOfMemoryError as error:
+            self.abort(error)  # a fragment may be half written, so this learner must not upload anything more
+            fragment_bytes = 4 * max(fragment.length for fragment in self.plan.fragments)
+            raise LimitReached(_OUT_OF_MEMORY.format(self.name, size(fragment_bytes))) from error
 
     def log(self, metrics: Mapping[str, float | Tensor] | None = None, /, **values: float | Tensor) -> None:
         """Report metrics, such as an evaluation loss, to the run's dashboard, Prometheus and TensorBoard.
@@ -1013,7 +1019,8 @@ class Session:
             self._lockstep.agree_to_finish()
             log.info("waiting_for_final_model", learner=self.name, local_steps=self.local_steps)
             self._evaluated = None
-            self._boundaries.wait_for_end(has_data=False)
+            with self._leaving_if_out_of_memory():
+                self._boundaries.wait_for_end(has_data=False)
         self._settle_sigterm()
         return self.finished
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ...common.errors import DilocoError, Malformed, PeerLost
 from ...common.tensors.codec import CODECS
-from ...common.tensors.device import wait_for
+from ...common.tensors.device import make_current, wait_for
 from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, new_vector
 from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Fragment, Plan
@@ -90,6 +90,7 @@ class ShardKeeper:
         try:
             one_thread_for_torch()
             give_way_to_training()
+            make_current(self._me.model_device)
             torch.set_flush_denormal(False)  # threads inherit it, and all processes must compute the same bits
             while True:
                 name, *values = self._stream.receive()

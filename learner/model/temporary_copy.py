@@ -25,6 +25,7 @@ from ...common.process.limits import is_memory_backed
 from ...common.tensors.flat_vectors import bytes_of
 from ...common.tensors.spill_file import SpillFile
 from ...common.units import size
+from .shards import in_mesh
 
 log = get_logger("learner")
 
@@ -32,7 +33,7 @@ MIN_FILE_BYTES = 64 * 10**6
 """Smaller copies stay in memory, where they take far less than PyTorch itself."""
 RESERVED_COPIES = 3
 """A copy leaves this multiple of its size free on the disk, because the script may be about to save a checkpoint there:
-the weights, and Adam's two moments."""
+the weights, and Adam's two moments. Each rank on the machine saves its own shard of those."""
 ALIGN_BYTES = 64
 """Alignment of each tensor in the file, as in PyTorch's own allocator."""
 
@@ -59,8 +60,15 @@ def _spill(tensors: Sequence[Tensor]) -> list[Tensor]:
         with suppress(OSError):  # the folder is read-only, or its disk is too full
             if not is_memory_backed(directory):
                 return _write_and_map(tensors, nearest_existing(directory))
-    _warn_once(size(total_bytes), size((1 + RESERVED_COPIES) * total_bytes))
+    _warn_once(size(total_bytes), size((1 + RESERVED_COPIES) * _local_ranks() * total_bytes))
     return []
+
+
+def _local_ranks() -> int:
+    """Return the number of ranks on this machine. Without torchrun's variable, assume one for each accelerator."""
+    if (given := os.environ.get("LOCAL_WORLD_SIZE", "")).isdecimal():
+        return max(1, int(given))
+    return max(1, torch.accelerator.device_count()) if in_mesh() else 1
 
 
 def _directories() -> Iterator[Path]:
@@ -81,7 +89,7 @@ def _write_and_map(tensors: Sequence[Tensor], directory: Path) -> list[Tensor]:
     for tensor, offset in zip(tensors, offsets, strict=True):
         # Check before every write, because a machine's other ranks and learners make their copies at the same time.
         unwritten_bytes = file_bytes - offset
-        if shutil.disk_usage(directory).free < unwritten_bytes + RESERVED_COPIES * file_bytes:
+        if shutil.disk_usage(directory).free < unwritten_bytes + RESERVED_COPIES * _local_ranks() * file_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         file.write(offset, bytes_of(tensor))
     content = bytes_of(file.map(torch.uint8))

@@ -74,3 +74,12 @@ def test_global_weights_keeps_its_copy_on_the_host(tmp_path: Path) -> None:
         with session.global_weights():
             assert torch.equal(weight.cpu(), initial)
         assert torch.equal(weight.cpu(), initial + 1)
+
+
+def test_running_out_of_memory_in_the_last_rounds_gives_the_same_error(tmp_path: Path) -> None:
+    model = nn.Sequential(*(nn.Linear(16, 16, bias=False) for _ in range(3))).cuda()
+    with syncer_run(tmp_path) as run:
+        session = join(model, None, address=run.address)
+        session.step(tokens=1)
+        with fault("is_out_of_memory"), raises_with(LimitReached, "memory", "--fragments"):
+            session.finish()
