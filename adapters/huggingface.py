@@ -10,6 +10,7 @@ from __future__ import annotations
 import glob
 import json
 import math
+import os
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -22,6 +23,7 @@ from typing import Any
 
 from torch import Tensor, distributed
 
+from ..common.config import variable
 from ..common.epochs import AHEAD_FRACTION
 from ..common.errors import DilocoError, MissingLibrary, SettingError
 from ..common.log import get_logger
@@ -125,7 +127,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer = trainer
         self.is_training = True
         wanted = args[0] if args else kwargs.get("resume_from_checkpoint")
-        checkpoint = self._own_checkpoint(wanted)
+        checkpoint = self._successor_of(wanted) or self._own_checkpoint(wanted)
         self._has_side_checkpoint = checkpoint != wanted
         if args:
             args = (checkpoint, *args[1:])
@@ -399,6 +401,22 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
                 if parameter.grad is not None:
                     parameter.grad.mul_(scale)
         return loss * scale
+
+    def _successor_of(self, checkpoint: Any) -> str | None:
+        """If `save_total_limit` has deleted the checkpoint at a path, return the newest that this run has saved."""
+        shared = Path(self._trainer.args.output_dir)
+        if not isinstance(checkpoint, str | Path) or Path(checkpoint).exists() or not shared.is_dir():
+            return None
+        if Path(checkpoint).resolve().parent != shared.resolve():
+            return None
+        own = self._own_checkpoint(checkpoint=True)
+        newest = get_last_checkpoint(str(shared)) if own is True else own
+        saved_by = _run_of(newest) if newest else None
+        run = self._options.get("run") or os.environ.get(variable("run"))
+        if saved_by is None or (run and saved_by != run):
+            return None
+        log.info("checkpoint_replaced", message=f"{checkpoint} no longer exists, so the Trainer resumes from {newest}")
+        return str(newest)
 
     def _own_checkpoint(self, checkpoint: Any) -> Any:
         """Return the value of `resume_from_checkpoint` that selects this learner's own checkpoint.

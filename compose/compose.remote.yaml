@@ -37,7 +37,7 @@ services:
     security_opt: ["no-new-privileges:true"]
     restart: on-failure:5
     pre_stop: [{command: [touch, /tmp/paused]}]
-    stop_grace_period: 35s # longer than --notice-seconds
+    stop_grace_period: 25h # never reached: the supervisor kills a learner 5 s after its notice period
     command: [--supervise, learner]
     environment:
       DILOCO_BROKER: ${DILOCO_BROKER:?give the broker as tcp://HOST:5550}

@@ -20,7 +20,7 @@ x-supervised: &supervised
   init: false
   restart: on-failure:5
   pre_stop: [{command: [touch, /tmp/paused]}]
-  stop_grace_period: 35s # longer than a learner's --notice-seconds
+  stop_grace_period: 25h # never reached: the supervisor kills a learner 5 s after its notice period
 
 x-broker-image: &broker-image
   context: ..

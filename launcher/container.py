@@ -41,9 +41,6 @@ FAILURES_FOLDER = Path("/failures")
 """A volume with one file for each container that has given up."""
 RETRY_SECONDS = 10.0
 """A container that starts this soon after it gave up was started by Docker, whose fifth retry waits for 1.6 s."""
-STOP_SECONDS = 30.0
-"""Time from a stop signal to SIGKILL, except for the syncer. It is below the stop_grace_period in compose.yaml, because
-a paused container that Docker had to kill would start again after a reboot."""
 _POLL_SECONDS = 0.1
 _ROLES = {
     "broker": Role.SERVICE,
@@ -100,7 +97,10 @@ class _Service:
         self._role = Role.SCRIPT if "--" in arguments else _ROLES[self._name]
         self._environment = dict(os.environ)
         self._is_stopping = False
-        self._has_joined = False
+        self._folder = RunFolder(Path(os.environ.get(variable("directory"), "")))
+        self._joined_file = self._folder.path / f".joined-{socket.gethostname()}"
+        """On a machine without the run's folder, this file tells a container after a reboot that it has trained."""
+        self._has_joined = os.access(self._joined_file, os.F_OK)
 
     def run(self) -> Exit:
         """Return the container's exit, which has an error if the command was given up on."""
@@ -141,29 +141,38 @@ class _Service:
             command = [*module_command("decoupled_diloco.cli"), "--error-file", str(error_file), *self._arguments]
             started_at = time.monotonic()
             pid = os.posix_spawn(sys.executable, command, self._environment | {outcome.VARIABLE: str(outcomes)})
-            code = self._wait(pid)
+            code = self._wait(pid, outcomes)
             error = error_file.read_text("utf-8").strip() if error_file.exists() else ""
             has_joined = outcome.has_joined(outcomes)
-        self._has_joined |= has_joined
         return Exit(code, time.monotonic() - started_at, has_joined, error)
 
-    def _wait(self, child: int) -> int:
+    def _wait(self, child: int, outcomes: Path) -> int:
         """Return the child's exit code. Meanwhile, pass on a stop request, and reap the container's orphans."""
         stopped_at = None
+        stop_seconds = 0.0
         while True:
             pid, status = os.waitpid(-1, os.WNOHANG)
+            if not self._has_joined and outcome.has_joined(outcomes):
+                self._note_join()
             if pid == child:
                 return os.waitstatus_to_exitcode(status)
             if self._is_stopping and stopped_at is None:
                 stopped_at = time.monotonic()
+                stop_seconds = outcome.stop_seconds(outcomes)
                 os.kill(child, signal.SIGTERM)
-            is_overdue = stopped_at is not None and time.monotonic() - stopped_at > STOP_SECONDS
+            is_overdue = stopped_at is not None and time.monotonic() - stopped_at > stop_seconds
             if is_overdue and self._role is not Role.SYNCER:
-                echo(f"diloco: killing the {self._name}, which did not stop within {STOP_SECONDS:.0f} s", err=True)
+                echo(f"diloco: killing the {self._name}, which did not stop within {stop_seconds:.0f} s", err=True)
                 os.kill(child, signal.SIGKILL)
                 return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
             if pid == 0:
                 time.sleep(_POLL_SECONDS)
+
+    def _note_join(self) -> None:
+        self._has_joined = True
+        with suppress(OSError):  # without a writable volume, a start after a reboot counts as the first
+            if os.environ.get(variable("directory")) and not self._folder.holds_run:
+                self._joined_file.touch()
 
     def _sleep(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds
@@ -172,7 +181,7 @@ class _Service:
 
     def _stage(self) -> RunStage:
         """Return the run's stage according to its folder, or on a machine without it, to the learner's own joins."""
-        folder = RunFolder(Path(os.environ.get(variable("directory"), "")))
+        folder = self._folder
         with suppress(DilocoError, OSError):  # the syncer reports a damaged folder
             if folder.is_finished():
                 return RunStage.FINISHED

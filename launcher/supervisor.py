@@ -39,8 +39,6 @@ JOIN_NOTICE_SECONDS = 60.0
 _SYNCER_STOP_SECONDS = 600.0
 _LEARNERS_STOP_SECONDS = 2.0
 _REST_STOP_SECONDS = 1.0
-_LEARNERS_SAVE_SECONDS = 30.0
-"""Shutdown timeout for learners that may be uploading their work and saving their state."""
 _LEARNERS_FINISH_SECONDS = 20.0
 _EVALUATOR_FINISH_SECONDS = 120.0
 """How long the built-in learners and the evaluator get to exit on their own after the syncer has finished."""
@@ -385,7 +383,8 @@ class Supervisor:
         others = [name for name in (*self.learners, "evaluator") if name not in saving]
         for name, pid in self.processes.running(saving).items():
             suspend_wrappers(pid, outcome.recorded_pids(programs.outcomes_folder(self.folder, name)))
-        killed = self.processes.stop(saving, time.monotonic() + _LEARNERS_SAVE_SECONDS)
+        limits = [outcome.stop_seconds(programs.outcomes_folder(self.folder, name)) for name in saving]
+        killed = self.processes.stop(saving, time.monotonic() + max(limits, default=0.0))
         self.killed_learners = tuple(killed)
         killed += self.processes.stop(others, time.monotonic() + _LEARNERS_STOP_SECONDS)
         number = DISMISS_SIGNAL if dismiss_external else signal.SIGTERM

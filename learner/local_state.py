@@ -31,13 +31,14 @@ class LocalState:
     """Saves and restores a learner's optimizer state, generators and step count, and computes its warm-up factor."""
 
     def __init__(
-        self, me: Identity, exchange: ModelExchange, optimizers: OptimizerWatch, *, rank: int, ramps: bool
+        self, me: Identity, exchange: ModelExchange, optimizers: OptimizerWatch, *, rank: int, ranks: int, ramps: bool
     ) -> None:
-        """`rank` is this process's rank in the learner. `ramps` enables the learning-rate warm-up of a late joiner."""
+        """This process is `rank` of the learner's `ranks`. `ramps` enables the warm-up of a late joiner."""
         self._me = me
         self._exchange = exchange
         self._optimizers = optimizers
         self._rank_key = f"rank-{rank}"
+        self._ranks = ranks
         self._ramps = ramps
         self._restored_steps = 0
 
@@ -117,4 +118,5 @@ class LocalState:
 
     def _optimizer_states(self) -> list[OptimizerState]:
         optimizers = dict.fromkeys(map(unwrapped, self._optimizers.all))
-        return [OptimizerState(each, self._exchange.local_model.all_entries) for each in optimizers]
+        rank_key = f"{self._rank_key}-of-{self._ranks}"
+        return [OptimizerState(each, self._exchange.local_model.all_entries, rank_key) for each in optimizers]

@@ -11,7 +11,7 @@ Training ends in one of these ways, and close() or abort() then tells the syncer
     finished   the final model has arrived           returns False         final weights     no
     left       SIGTERM (see sigterm.py)              returns False         local weights     yes
                Ctrl-C at the run's `diloco up`       as after SIGTERM      local weights     yes
-               the loop ends, or sys.exit(0)                               local weights     yes
+               the loop ends, or sys.exit(0 or 143)                        local weights     yes
     orphaned   the syncer stays silent               raises Orphaned       local weights     no (see orphan.py)
     diverged   non-finite values after a reset       raises Diverged       local weights     no
     failed     any other error                       raises it, if ours    local weights     no
@@ -35,7 +35,7 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import Self
 
-from ..common.config import COPY_VARIABLE, FIRST_LEARNER, RunSettings, ScriptLength, TaskSettings
+from ..common.config import COPY_VARIABLE, RunSettings, ScriptLength, TaskSettings
 from ..common.errors import DilocoError, Diverged, LimitReached, RunStopped, SettingError
 from ..common.log import get_logger
 from ..common.printable import first_names
@@ -73,7 +73,7 @@ from .open_sessions import open_sessions
 from .protocol.heartbeat import HURRY_SECONDS
 from .sampler import RunSampler
 from .shard_cursor import check_shards
-from .sigterm import SigtermHandler
+from .sigterm import SigtermHandler, includes_signal_handler
 from .solo import SoloSession
 from .state.counters import Counters
 from .state.lockstep import Lockstep
@@ -213,7 +213,8 @@ def join(
             immediately, unless it arrives within 2 s of the first. Requires the main thread. If False, a script under
             `diloco up` or `diloco learner` that has no handler uploads its work too, and step() raises SystemExit(143).
         notice_seconds: Seconds that close() may spend uploading unmerged work. With `leave_on_sigterm`, the time is
-            measured from the signal.
+            measured from the signal. `diloco up` and Compose kill a stopping learner 5 s after that, but not before
+            30 s, so include the time that your script needs to save.
         directory: Where step() saves the global model before raising Orphaned. Defaults to the working directory.
         tape: Directory for this learner's event tape (see docs/method/lab.md). By default, no tape is written.
         process_group: The ranks that form this learner. Defaults to all ranks of torch.distributed.
@@ -352,7 +353,7 @@ class Session:
         self.run = link.me.run
         self.settings: RunSettings = joined.settings
         self.task: TaskSettings | None = joined.task
-        outcome.record_join()
+        outcome.record_join(link.config.notice_seconds)
         self._link = link
         self._lockstep = lockstep or Lockstep(link.mailbox)
         self._sigterm = sigterm or SigtermHandler()
@@ -390,6 +391,7 @@ class Session:
             self._exchange,
             self._checks.optimizers,
             rank=0 if group is None else group.rank(),
+            ranks=1 if group is None else group.size(),
             ramps=in_mid_run and not any(moments_of(each) for each in as_list(optimizer)),
         )
         self._sharing = SharingCheck(self.name, self._warnings, is_first_rank=group is None or group.rank() == 0)
@@ -742,14 +744,13 @@ class Session:
         """Whether this is the one learner that should publish results, for example to a model hub.
 
         That is the first copy of `diloco up`. Otherwise it is the first by name of the learners in the latest merges,
-        so it can change until the run has finished. In a mesh, only the first rank's value is meaningful.
+        so it can change until the run has finished. All ranks of a learner get the same value.
         """
         if copy := os.environ.get(COPY_VARIABLE):
             return copy == "1"
-        names = {name for anchor in self._exchange.anchors for name, *_ in anchor.contributors}
-        if not names:  # at the end, a duplicate is better than no result
-            return self.finished
-        return self.name == (FIRST_LEARNER if FIRST_LEARNER in names else min(names))
+        if main := self._lockstep.main_learner(self._exchange.anchors):
+            return self.name == main
+        return self.finished  # at the end, a duplicate is better than no result
 
     @property
     def data_seed(self) -> int:
@@ -878,7 +879,7 @@ class Session:
             or optimizer.
 
         Raises:
-            SettingError: `state_dict` is not a session state.
+            SettingError: `state_dict` is not a session state, or holds another rank's part of a sharded optimizer.
         """
         return self._local_state.restore(state_dict, self._progress_now())
 
@@ -935,8 +936,8 @@ class Session:
     def abort(self, error: BaseException | None = None) -> None:
         """Leave the run and discard the unmerged work. Use it instead of close() if the weights may be damaged.
 
-        A `with` block calls this method if it exits with an exception, other than that of `sys.exit(0)`. It has no
-        effect on a closed session or in a forked process.
+        A `with` block calls this method if it exits with an exception, other than `sys.exit()` with 0 or 143 outside
+        a signal handler. It has no effect on a closed session or in a forked process.
 
         Args:
             error: The exception that ended training, if any. It determines whether the run reports this learner as
@@ -1057,6 +1058,12 @@ def _abort_reason(error: BaseException | None) -> str:
 
 
 def _is_clean_exit(error: BaseException) -> bool:
-    """Return whether `error` is a sys.exit(0) that did not interrupt a session call, which may be writing weights."""
-    methods = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__) if frame.f_globals is globals()}
-    return isinstance(error, SystemExit) and error.code in (None, 0) and methods <= {"global_weights"}
+    """Return whether `error` is a sys.exit() with 0 or 143 at a point where nothing was writing the weights.
+
+    That is unknown if it has interrupted a session call, or comes from a signal handler, which can run inside a step.
+    """
+    if not (isinstance(error, SystemExit) and error.code in (None, 0, 128 + signal.SIGTERM)):
+        return False
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    methods = {frame.f_code.co_name for frame in frames if frame.f_globals is globals()}
+    return methods <= {"global_weights"} and not includes_signal_handler(frames)

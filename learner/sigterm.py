@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import os
-from collections.abc import Callable
+import signal
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from types import FrameType
 
 from ..common.config import COPY_VARIABLE
 from ..common.process import outcome
@@ -36,3 +40,18 @@ class SigtermHandler:
         """Restore the previous handler, once there is no work left to upload."""
         if self._restore is not None:
             self._restore()
+
+
+def includes_signal_handler(frames: Sequence[FrameType]) -> bool:
+    """Return whether one of a traceback's frames, outermost first, is that of a signal handler.
+
+    A handler may have uninstalled itself. It is then recognized by its argument: the frame that it has interrupted.
+    """
+    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    for caller, frame in pairwise(frames):
+        names, variadic, _, values = inspect.getargvalues(frame)
+        rest = values.get(variadic or "")
+        arguments = [*map(values.get, names), *(rest if isinstance(rest, tuple) else ())]
+        if frame.f_code in handlers or any(argument is caller for argument in arguments):
+            return True
+    return False

@@ -23,6 +23,9 @@ _OUTPUTS = "outputs"
 """The file in that folder that lists the directories to which the command's Trainer saves."""
 _JOINED = "joined"
 """The file in that folder that exists once a process has joined the run, however its session ends."""
+MIN_STOP_SECONDS = 30.0
+EXIT_SECONDS = 5.0
+"""A stopping learner gets its notice period and EXIT_SECONDS more, but at least MIN_STOP_SECONDS."""
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -56,17 +59,25 @@ def record(outcome: Outcome) -> None:
             write_text(Path(folder) / str(os.getpid()), json.dumps(outcome))
 
 
-def record_join() -> None:
-    """Tell the launcher that this process has joined a run, which it has yet to finish."""
+def record_join(notice_seconds: float = 0.0) -> None:
+    """Tell the launcher that this process has joined a run, which it has yet to finish, and its notice period."""
     record(UNFINISHED)
     if folder := os.environ.get(VARIABLE):
         with suppress(OSError):
-            (Path(folder) / _JOINED).touch()
+            append_lines(Path(folder) / _JOINED, [str(notice_seconds)])
 
 
 def has_joined(folder: Path) -> bool:
     """Return whether any process has recorded a join in `folder`."""
     return (folder / _JOINED).exists()
+
+
+def stop_seconds(folder: Path) -> float:
+    """Return the time from a stop signal to SIGKILL for the command whose outcomes are in `folder`."""
+    with suppress(OSError, ValueError):
+        notice_seconds = max(map(float, (folder / _JOINED).read_text("utf-8").split()))
+        return max(MIN_STOP_SECONDS, notice_seconds + EXIT_SECONDS)
+    return MIN_STOP_SECONDS
 
 
 def records_errors(function: Callable[P, R]) -> Callable[P, R]:

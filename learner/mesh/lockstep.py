@@ -62,6 +62,7 @@ class MeshLockstep(Lockstep):
         self._streams = streams
         self._thread = threading.current_thread()
         self._in_exchange = False
+        self._main_learner = ""
         self._progress = Progress(0.0, 0)
         """The run's progress as of the last session.step(), so that all ranks compute the same learning rate."""
 
@@ -113,6 +114,9 @@ class MeshLockstep(Lockstep):
 
     def progress(self, now: float) -> Progress:  # noqa: ARG002
         return self._progress
+
+    def main_learner(self, fragments: Sequence[PublicFragment]) -> str:  # noqa: ARG002
+        return self._main_learner
 
     def newest(self, anchors: Sequence[PublicFragment]) -> tuple[PublicFragment, ...]:
         return tuple(anchors)  # the ranks learn of newer versions only at a boundary
@@ -176,6 +180,8 @@ class RankZeroLockstep(MeshLockstep):
         with self._sharing_errors():
             boundary = self._decide([report, *self._receive_reports(timeout_seconds)])
             self._progress = self._mailbox.progress(time.monotonic())
+            if boundary.arrivals or boundary.final:
+                self._main_learner = Lockstep.main_learner(self, self._mailbox.public)
             decision = self._encode(boundary)
             for other in self._streams:
                 other.send(decision)
@@ -241,7 +247,7 @@ class RankZeroLockstep(MeshLockstep):
         return Boundary(tokens=tokens, exhausted=exhausted)
 
     def _encode(self, boundary: Boundary) -> Decision:
-        decision: Decision = {"progress": astuple(self._progress)}
+        decision: Decision = {"progress": astuple(self._progress), "main_learner": self._main_learner}
         if (assignment := self._mailbox.rows.assignment) is not None:
             decision["assignment"] = assignment
         for name in ("tokens", "nonfinite", "preempted", "exhausted", "is_over", "run_stopped", "capture_room"):
@@ -289,6 +295,7 @@ class OtherRankLockstep(MeshLockstep):
     def _agree(self, report: Report, timeout_seconds: float) -> Boundary:
         decision = self._ask(report, timeout_seconds)
         self._progress = Progress(*decision["progress"])
+        self._main_learner = decision["main_learner"]
         # Repeat what rank 0's mailbox has done, so that all ranks draw the same rows.
         if "assignment" in decision:
             self._mailbox.rows.assign(Assignment.from_lists(decision["assignment"]))

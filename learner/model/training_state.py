@@ -16,10 +16,11 @@ from typing import Any
 import numpy as np
 import torch
 from torch.optim import Optimizer
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from ...common.errors import SettingError
 from ...common.tensors import device as devices
-from .shards import is_strided
+from .shards import in_mesh, is_strided
 from .tensors import TensorEntry
 
 _WRAPPERS = ("AcceleratedOptimizer", "LightningOptimizer", "FabricOptimizer")
@@ -36,28 +37,44 @@ def unwrapped(optimizer: Any) -> Any:
 class OptimizerState:
     """Reads and writes the state of one optimizer by parameter name."""
 
-    def __init__(self, optimizer: Any, entries: Sequence[TensorEntry]) -> None:
+    def __init__(self, optimizer: Any, entries: Sequence[TensorEntry], rank_key: str) -> None:
+        """`rank_key` names this rank and the number of ranks, for an optimizer that shards its own state."""
         if not isinstance(optimizer, Optimizer) or any(isinstance(v, Optimizer) for v in vars(optimizer).values()):
             raise SettingError(
                 f"the session cannot read the state of a {type(optimizer).__name__}; save that optimizer's own "
                 "state_dict(), and load it before join()"
             )
         self._optimizer: Optimizer = optimizer
+        self._rank_key = rank_key
         names = {id(source): entry.name for entry in entries if entry.kind == "trainable" for source in entry.sources}
         self._names = {p: names[id(p)] for group in optimizer.param_groups for p in group["params"] if id(p) in names}
 
     def state_dict(self) -> dict[str, Any]:
         optimizer = self._optimizer
         state = {name: dict(optimizer.state[p]) for p, name in self._names.items() if optimizer.state.get(p)}
-        return {
+        saved = {
             "structure": self._structure(),
             "groups": tuple({k: v for k, v in g.items() if k not in _NOT_SAVED} for g in optimizer.param_groups),
             "initialized": tuple([name, list(values)] for name, values in state.items()),
-            "state": self._placeholders() | state,
         }
+        if _may_shard_its_state(optimizer):  # under equal keys, a checkpoint would keep only one rank's values
+            return {"by_rank": {self._rank_key: (saved | {"state": state},)}}
+        return saved | {"state": self._placeholders() | state}
+
+    def _own_part(self, saved: Mapping[str, Any]) -> Mapping[str, Any]:
+        if "by_rank" not in saved:
+            return saved
+        if self._rank_key not in saved["by_rank"]:
+            raise SettingError(
+                f"{type(self._optimizer).__name__} keeps a different state on each rank, and the saved one is not that "
+                f"of {self._rank_key}; save session.state_dict() on every rank, and load it on as many ranks"
+            )
+        own: Mapping[str, Any] = saved["by_rank"][self._rank_key][0]
+        return own
 
     def problem_with(self, saved: Mapping[str, Any]) -> str:
         """Return why `saved` cannot be loaded, or an empty string."""
+        saved = self._own_part(saved)
         if saved["structure"] != self._structure():
             return "it has a different optimizer, different parameter groups or a different tensor-parallel layout"
         missing = (
@@ -66,6 +83,7 @@ class OptimizerState:
         return next((f"the optimizer's {what} was not loaded" for what in missing), "")
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        saved = self._own_part(saved)
         own = self._optimizer.state_dict()
         state = {}
         initialized = dict(saved["initialized"])
@@ -90,19 +108,54 @@ class OptimizerState:
         zeros = {p: torch.zeros_like(p).requires_grad_() for p in self._names if not optimizer.state.get(p)}
         if not zeros:
             return {}
-        for tensor in zeros.values():
-            tensor.grad = torch.zeros_like(tensor)
-        copy = object.__new__(type(optimizer))
-        vars(copy).update({k: OrderedDict() if k.endswith("_hooks") else v for k, v in vars(optimizer).items()})
-        copy.state = defaultdict(dict)
-        copy.param_groups = [
-            deepcopy(group | {"params": None}) | {"params": [zeros[p] for p in group["params"] if p in zeros]}
-            for group in optimizer.param_groups
-        ]
+        copy = _copy_with(optimizer, zeros)
         # A step may need a closure or sparse gradients. If a placeholder is missed later, `problem_with` reports it.
         with suppress(Exception):
             type(optimizer).step(copy)  # a scheduler binds the instance's own `step` to the original
         return {self._names[p]: copy.state[tensor] for p, tensor in zeros.items()}
+
+
+def _copy_with(optimizer: Optimizer, stand_ins: Mapping[Any, torch.Tensor]) -> Optimizer:
+    """Return a copy of an optimizer without state or hooks, which holds the `stand_ins` of some of its parameters."""
+    for tensor in stand_ins.values():
+        tensor.grad = torch.zeros_like(tensor)
+    copy = object.__new__(type(optimizer))
+    vars(copy).update({k: OrderedDict() if k.endswith("_hooks") else v for k, v in vars(optimizer).items()})
+    copy.state = defaultdict(dict)
+    copy.param_groups = [
+        deepcopy(group | {"params": None}) | {"params": [stand_ins[p] for p in group["params"] if p in stand_ins]}
+        for group in optimizer.param_groups
+    ]
+    return copy
+
+
+class _WithoutCollectives(TorchDispatchMode):
+    """Raises RuntimeError in place of any communication between ranks."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if "c10d" in func.namespace:
+            raise RuntimeError(f"{func} needs the other ranks")
+        return func(*args, **(kwargs or {}))
+
+
+def _may_shard_its_state(optimizer: Optimizer) -> bool:
+    """Return whether the ranks may hold different plain tensors under the same names, as in ZeRO.
+
+    Such an optimizer cannot step without the other ranks. This is tried on a copy with a few small parameters, so the
+    result does not depend on whether the optimizer has any state yet.
+    """
+    groups = [group["params"] for group in optimizer.param_groups if group["params"]]
+    has_dtensors = any(hasattr(p, "device_mesh") for parameters in groups for p in parameters)
+    if not in_mesh() or has_dtensors or type(optimizer).__module__.startswith("torch.optim."):
+        return False
+    smallest = (min(parameters, key=torch.numel) for parameters in groups)
+    copy = _copy_with(optimizer, {p: torch.zeros_like(p).requires_grad_() for p in smallest})
+    try:
+        with _WithoutCollectives():  # type: ignore[no-untyped-call]
+            type(optimizer).step(copy)
+    except Exception:  # noqa: BLE001 whatever the cause, a state for each rank is correct
+        return True
+    return False
 
 
 def rng_state(device: torch.device) -> tuple[Any, ...]:

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from ...common.config import FIRST_LEARNER
 from ...common.errors import DilocoError
 from .mailbox import Boundary, Mailbox, PublicFragment
 from .timing import Progress
@@ -61,6 +62,11 @@ class Lockstep:
     def progress(self, now: float) -> Progress:
         """Return the run's progress. The mesh overrides this to return the same value on all ranks."""
         return self._mailbox.progress(now)
+
+    def main_learner(self, fragments: Sequence[PublicFragment]) -> str:
+        """Return the first by name of the learners merged into `fragments`, or ''. The mesh uses rank 0's."""
+        names = {name for public in fragments for name, *_ in public.contributors}
+        return FIRST_LEARNER if FIRST_LEARNER in names else min(names, default="")
 
     def newest(self, anchors: Sequence[PublicFragment]) -> tuple[PublicFragment, ...]:  # noqa: ARG002
         """Return the newest public model. The mesh overrides this to return `anchors`, which all ranks hold."""

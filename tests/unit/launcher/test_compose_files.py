@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+from dataclasses import fields
 from pathlib import Path
 
 import tomli
 from decoupled_diloco.common.config import DERIVED, LAB_ONLY, LearnerConfig, RunSettings, TaskSettings, variable
-from decoupled_diloco.launcher.container import STOP_SECONDS
+from decoupled_diloco.common.process.outcome import EXIT_SECONDS
 
 ROOT = Path(__file__).parents[3]
 COMPOSE = ROOT / "compose"
@@ -46,8 +47,10 @@ def test_every_setting_of_a_run_reaches_the_syncer() -> None:
 
 
 def test_the_stop_grace_period_exceeds_the_notice() -> None:
-    periods = [int(s) for file in FILES for s in re.findall(r"stop_grace_period: (\d+)s", file.read_text("utf-8"))]
-    assert min(periods) > STOP_SECONDS > LearnerConfig.notice_seconds
+    hours = [int(h) for file in FILES for h in re.findall(r"stop_grace_period: (\d+)h", file.read_text("utf-8"))]
+    longest_notice = next(each.metadata["at_most"] for each in fields(LearnerConfig) if each.name == "notice_seconds")
+    assert len(hours) == 2
+    assert 3600 * min(hours) > longest_notice + EXIT_SECONDS
 
 
 def from_outside() -> set[str]:
