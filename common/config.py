@@ -66,6 +66,8 @@ a delta, apply the merge and do new work. The model has up to SHORTEST_FRAGMENTS
 would cost too many merges per step."""
 MAX_TENSORS = 100_000
 """Maximum number of tensors in a model."""
+DEFAULT_KEEP_GB = 10.0
+KEEP_GB_BOUNDS = {"at_least": 0, "at_most": 10**6}
 HEARTBEAT_SECONDS = 1.0
 """Interval between the syncer's heartbeats."""
 MOMENTUM_ROUNDS = 200
@@ -240,7 +242,8 @@ class Settings:
         for f in fields(self):
             value = getattr(self, f.name)
             kind = types[f.name]
-            check_bounds(f.name, value, **f.metadata)
+            if value is not None:
+                check_bounds(f.name, value, **f.metadata)
             names = choices(kind)
             if names and value not in names:
                 raise SettingError(f"{flag(f.name)} must be one of {', '.join(names)}, not {value!r}")
@@ -620,9 +623,10 @@ class SyncerConfig(Settings):
     continues from a checkpoint of another run (its name, folder or storage), at that step and with that run's settings
     unless you override them. So does the file that an orphaned learner saves. Defaults to the first learner's
     weights."""
-    keep_gb: float = setting(10.0, at_least=0, at_most=10**6)
+    keep_gb: float | None = field(default=None, metadata=KEEP_GB_BOUNDS)
     """Storage in GB for older checkpoints, but at most a quarter of a folder's file system. The last two checkpoints
-    and the best one are always kept, and do not count."""
+    and the best one are always kept, and do not count. If set, no periodic checkpoint is deleted while there is room.
+    By default, they get sparser with age, and take up to 10 GB."""
     data_hash: str = ""
     """SHA-256 of the run's dataset. Every learner's hash must match."""
     needs_data: bool = False

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..common.config import PresetName, RunSettings, SyncerConfig, setting
+from ..common.config import KEEP_GB_BOUNDS, PresetName, RunSettings, setting
 from ..common.errors import SettingError
 from ..recipes.options import LocalOptions, is_hub_dataset
 from .script_options import ScriptOptions
@@ -72,9 +72,10 @@ class UpConfig(LocalOptions, ScriptOptions):
     and command unless you override them. So does the file that an orphaned learner saves. Defaults to a newly
     initialized model.
     """
-    keep_gb: float = setting(SyncerConfig.keep_gb, at_least=0, at_most=10**6)
+    keep_gb: float | None = field(default=None, metadata=KEEP_GB_BOUNDS)
     """Storage in GB for older checkpoints, but at most a quarter of a folder's file system. The last two checkpoints
-    and the best one are always kept, and do not count.
+    and the best one are always kept, and do not count. If set, no periodic checkpoint is deleted while there is room.
+    By default, they get sparser with age, and take up to 10 GB.
     """
     directory: Path | None = None
     """Run folder. Defaults to runs/NAME."""
@@ -83,7 +84,7 @@ class UpConfig(LocalOptions, ScriptOptions):
     machine can resume the run. Defaults to the run's folder.
     """
     resume: Path | None = None
-    """Name or folder of a stopped run to resume. It keeps its settings, but its length and --max-time can be raised."""
+    """Name or folder of a stopped run to resume. It keeps its settings, but its length and --max-time can change."""
     redis: str | None = field(default=None, repr=False)
     """URL of a running Redis or Valkey, such as redis://HOST:6379/0. By default, an embedded server is started."""
     redis_port: int = setting(0, at_least=0, at_most=65_535)

@@ -6,7 +6,7 @@ and after that, changing --steps or --epochs scales the other in proportion.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -45,13 +45,16 @@ def with_changed_length(where: str, setup: Setup, given: Mapping[str, Any]) -> S
     return replace(setup, settings=replace(old, steps=steps, epochs=old.epochs * (steps / old.steps)))
 
 
-def with_raised_length(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup:
-    """Apply the `given` length options to a resumed run. Raises SettingError if they would lower its fixed length."""
+def with_resumed_length(where: str, setup: Setup, given: Mapping[str, Any], reached_step: Callable[[], int]) -> Setup:
+    """Apply the `given` length options to a resumed run. Raises SettingError if it has passed the new end."""
     changed = with_changed_length(where, setup, given)
-    if not setup.open_length and changed.settings.steps < setup.settings.steps:
+    is_shortened = not setup.open_length and changed.settings.steps < setup.settings.steps
+    if is_shortened and changed.settings.steps <= (reached := reached_step()):
         name = "epochs" if "epochs" in given else "steps"
-        new, old = given[name], getattr(setup.settings, name)
-        raise SettingError(f"--{name} {new:.13g} is below the {old:.13g} of {where}; it can only be raised")
+        raise SettingError(
+            f"--{name} {given[name]:.13g} would end {where} at step {changed.settings.steps}, but it has reached step "
+            f"{reached} of {setup.settings.steps}; choose a later end, or go back with --init {setup.settings.run}@STEP"
+        )
     return changed
 
 

@@ -36,12 +36,13 @@ from ..syncer.storage.origin import Origin, find_origin, split_init
 from .command import Command
 from .config import ROUTE_OPTIONS, UpConfig
 from .hub import local_host
-from .length import changes_length, with_changed_length, with_new_length, with_raised_length, with_time_limit
+from .length import changes_length, with_changed_length, with_new_length, with_resumed_length, with_time_limit
 from .ports import LOOPBACK, broker_port, is_taken, port_of
 from .run_storage import (
     check_run_name,
     create_run,
     current_setup,
+    reached_step,
     refuse_if_served,
     required_setup,
     save_setup,
@@ -220,7 +221,7 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
     saved = current_setup(folder, given.get("storage", ""))  # first, because locking creates a file in the folder
     with ExitStack() as stack:
         lock = stack.enter_context(_lock(folder))
-        setup = continued_setup(folder.name, saved, given)
+        setup = continued_setup(folder.name, saved, given, folder)
         refuse_if_served(folder, setup)
         config = _with_remembered(setup, given)
         config.check(setup.settings)
@@ -302,7 +303,9 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
         if is_new:
             check_run_name(replace(before, storage=storage), key.run if key else given.get("run", ""))
         try:
-            setup = continued_setup(f"--storage {storage}" if is_new else folder.name, before, given)
+            setup = continued_setup(
+                f"--storage {storage}" if is_new else folder.name, before, given, None if is_new else folder
+            )
         except SettingError as error:
             if not folder.is_finished():
                 raise
@@ -407,8 +410,10 @@ def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, 
     return with_time_limit(setup, options)  # a new run has its own clock, so the old limit does not apply
 
 
-def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup:
-    """Return the setup for resuming the run in `where`: its saved setup, with its length raised if `given`.
+def continued_setup(where: str, setup: Setup, given: Mapping[str, Any], folder: RunFolder | None = None) -> Setup:
+    """Return the setup for resuming the run in `where`: its saved setup, with the `given` length.
+
+    Without the run's `folder`, its progress is unknown, so the length can only be raised.
 
     Raises:
         SettingError: Any other given option would change the run.
@@ -417,7 +422,9 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
         # A restart repeats the --init that created the run. Any other one would be ignored without notice.
         source, step = init
         is_itself = source.rstrip("/").rpartition("/")[2] == setup.settings.run
-        if is_itself or step not in ("best", setup.settings.start_step):
+        start = setup.settings.start_step
+        due_step = start - start % (setup.settings.checkpoint_every or 1)
+        if is_itself or step not in ("best", start, due_step):
             raise SettingError(
                 f"--init {source}@{step} starts a new run, but {where} exists already; choose a different --run"
             )
@@ -439,7 +446,9 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
                 remedy += f", or continue from a checkpoint in a new run, with --init {setup.settings.run}@STEP"
             new, old = (SYNC_EVERY_NAMES.get(v, v) if name == "sync_every" else v for v in (given[name], current))
             raise SettingError(f"{option} {new} cannot change {where}, which has {old}; {remedy}")
-    return with_raised_length(where, setup, given)
+    return with_resumed_length(
+        where, setup, given, lambda: reached_step(folder, setup) if folder else setup.settings.steps
+    )
 
 
 def check_text(folder: RunFolder, setup: Setup, data: Path | None) -> None:

@@ -60,7 +60,8 @@ def syncer(prepared: Prepared, redis: str) -> Program:
     config = prepared.config
     options = ["--dir", str(prepared.folder.path), "--broker", broker_address(prepared), *_tape(prepared)]
     options += ["--learners", str(config.learners), "--memory-gb", str(config.memory_gb)]
-    options += ["--keep-gb", str(config.keep_gb), *_options(init=config.init, metrics_address=config.metrics_address)]
+    options += [] if config.keep_gb is None else ["--keep-gb", str(config.keep_gb)]
+    options += _options(init=config.init, metrics_address=config.metrics_address)
     options += _options(wait_for=config.wait_for)
     options.append("--serve-finished")  # after a restart; `diloco up` itself refuses a finished run
     if config.tensorboard:

@@ -53,7 +53,7 @@ class RunEvents:
                 case "left_before_start":
                     self.external_learners.discard(name)
                     notes.append(str(event.get("message")))
-                case "data_differs" | "rows_differ" | "streams_differ" | "data_repeated":
+                case "data_differs" | "rows_differ" | "streams_differ" | "data_repeated" | "no_older_checkpoints":
                     notes.append(f"warning: {event.get('message')}")
                 case "left" | "lost":
                     self.external_learners.discard(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -13,6 +14,7 @@ from ..common.config import SyncerConfig, storage_location
 from ..common.errors import LOST_STORAGE_ADVICE, SettingError
 from ..common.run.folder import MANIFEST, VERSION_ZERO, RunFolder, Setup
 from ..syncer.storage.backend import open_storage, patiently, persistently, reported
+from ..syncer.storage.catalog import kept_models
 from ..syncer.storage.lease import KEY as LEASE
 from ..syncer.storage.lease import LeaseWatch
 from ..syncer.storage.log import PREFIX, Log
@@ -140,6 +142,17 @@ def refuse_if_served(folder: RunFolder, setup: Setup) -> None:
             f"run {setup.settings.run} is already served by syncer {holder}; stop that one first, "
             "or start a spare with `diloco syncer`"
         )
+
+
+def reached_step(folder: RunFolder, setup: Setup) -> int:
+    """Return the global step from which a stopped run continues. Raises SettingError if it is still served."""
+    refuse_if_served(folder, setup)
+    with reported(open_storage(setup.storage or folder.path / "global")) as storage:
+        steps = [model.step for model in kept_models(storage)]
+        log = Log(storage)
+        if (last := log.last()) and (records := log.entry(last).records):  # after a crash, the log is further along
+            steps.append(json.loads(bytes(records[0]))["bookkeeping"]["rounds"]["t"])
+    return max(steps, default=setup.settings.start_step)
 
 
 def may_have_begun(location: str) -> bool:

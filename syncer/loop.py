@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, cast
 import torch
 from typing_extensions import assert_never
 
-from ..common.config import RunSettings, SyncerConfig
+from ..common.config import DEFAULT_KEEP_GB, RunSettings, SyncerConfig
 from ..common.errors import (
     LOST_STORAGE_ADVICE,
     DilocoError,
@@ -97,7 +97,10 @@ class Syncer:
         self.transport = transport
         self.telemetry = telemetry.guard.wrap(telemetry)
         self._data = DataServer(config.data_archive, config.settings.run) if config.data_archive else None
-        self.checkpoints = Checkpoints(open_storage(config.storage_location), config.keep_gb * 1e9)
+        keep_gb = DEFAULT_KEEP_GB if config.keep_gb is None else config.keep_gb
+        self.checkpoints = Checkpoints(
+            open_storage(config.storage_location), keep_gb * 1e9, keeps_periodic=config.keep_gb is not None
+        )
         self.writer = CheckpointWriter(self.checkpoints)
         self._results = ResultWriter(config, self.checkpoints)
         self._summarized: object = None
@@ -329,6 +332,8 @@ class Syncer:
         if resumed is not None:
             core.resume(resumed, now, real)
         self.telemetry.publish_fragments(model, rounds.clock.t)
+        if message := self.checkpoints.describe_small_budget(model):
+            self.telemetry.warn("no_older_checkpoints", message=message)
         return core
 
     # --- one turn ----------------------------------------------------------------------------------------------------

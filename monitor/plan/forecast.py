@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 
 from ...common.config import (
     ADAPTIVE,
+    DEFAULT_KEEP_GB,
     USUAL_SYNC_EVERY,
     LearnerConfig,
     RunSettings,
-    SyncerConfig,
 )
 from ...common.errors import SettingError
 from ...common.net.capacity import (
@@ -134,7 +134,7 @@ def forecast(
     learner_bytes = setup.model_bytes + LEARNER_BUFFERS * setup.model_bytes // run.P
     # The log is kept since the previous checkpoint, and for the best model.
     log_bytes = min(setup.update_bytes * request.steps // H, 3 * max(MIN_BYTES, MAX_BYTES_PER_PARAMETER * parameters))
-    older_bytes = min(int(SyncerConfig.keep_gb * 1e9), request.steps // RunSettings.checkpoint_every * state_bytes)
+    older_bytes = min(int(DEFAULT_KEEP_GB * 1e9), request.steps // RunSettings.checkpoint_every * state_bytes)
     return Forecast(
         parameters=parameters,
         steps=request.steps,

@@ -667,9 +667,11 @@ class SyncerCore:
         """Ask the syncer's loop to write a checkpoint of the current model and bookkeeping."""
         model = self.store.model
         step = self.rounds.clock.t
+        due_step = self.wal.due_step(step, self.settings.checkpoint_every)
         self.wal.note_checkpoint(step, now)
         bookkeeping = self._bookkeeping() | {
             "digests": [model.version_digest(p) for p in range(model.plan.P)],
+            "due_step": due_step,
             "log_position": self.wal.position,
             "log_index": self.store.retransmissions.log_index,
             "log_bytes": self.wal.total_bytes,

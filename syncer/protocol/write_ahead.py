@@ -172,9 +172,14 @@ class WriteAhead:
         The latter is rate-limited: to every 4 s for 1 M parameters (8 MB), and to every 8 minutes for 124 M.
         """
         is_long = self._entries >= MAX_ENTRIES or self._bytes >= max(MIN_BYTES, MAX_BYTES_PER_PARAMETER * parameters)
-        is_step_due = every_steps > 0 and self.durable.t // every_steps > self._checkpoint_step // every_steps
+        is_step_due = self.due_step(self.durable.t, every_steps) > 0
         pause = min(8 * parameters / CHECKPOINT_BYTES_PER_SECOND, MAX_CHECKPOINT_SECONDS)
         return is_long or (is_step_due and now - self._checkpoint_at >= pause)
+
+    def due_step(self, step: int, every_steps: int) -> int:
+        """Return the last multiple of `every_steps` up to `step`, or 0 if it already has its checkpoint."""
+        multiple = step - step % every_steps if every_steps else 0
+        return multiple if multiple > self._checkpoint_step else 0
 
     def note_checkpoint(self, step: int, now: float) -> None:
         self._entries = self._bytes = 0

@@ -273,8 +273,12 @@ class SharedEpochs:
     def _move_end(self, change: int) -> None:
         """Lengthen or shorten the planned sequence of rows by `change`, but never below the script's epochs."""
         old, self._end = self._end, max(self.job.total, min(self._end + change, MAX_DATASET_SIZE))
-        added, removed = joined([(old, self._end)]), joined([(self._end, old)])
-        self._unassigned = without(joined([*self._unassigned, *added]), removed)
+        self._unassigned = joined([*self._unassigned, *joined([(old, self._end)])])
+        self._drop(joined([(self._end, old)]))
+
+    def _drop(self, removed: Sequence[Range]) -> None:
+        """Take positions out of the plan."""
+        self._unassigned = without(self._unassigned, removed)
         for holder in self._holders.values():
             holder.ranges = without(holder.ranges, removed)
         self._remaining = size_of(self._unassigned) + sum(size_of(holder.ranges) for holder in self._holders.values())
@@ -336,7 +340,12 @@ class SharedEpochs:
         self.job = old._replace(
             epochs=old.epochs * total / old.total, total=total, steps=steps, start_fraction=start_fraction
         )
-        self._move_end(round((total - old.total) * self._epoch_factor))
+        change = round((total - old.total) * self._epoch_factor)
+        remaining = self._remaining + change
+        self._move_end(change)
+        # Learners work on ranges far apart, so some of the trained rows may lie beyond a lowered end.
+        held = [each for holder in self._holders.values() for each in holder.ranges]
+        self._drop(split(sorted([*self._unassigned, *held]), remaining)[1])
 
     def to_json(self) -> dict[str, Any]:
         return {

@@ -63,6 +63,8 @@ class KeptModel:
     """The checkpoint from which restoring starts; None to start from version 0."""
     log_upto: int = 0
     """The last log entry to replay; 0 for a plain checkpoint."""
+    due_step: int = 0
+    """The multiple of --checkpoint-every for which it was written, at the next merge; 0 if it had another reason."""
     size_bytes: int = 0
     log_bytes: int = 0
     """The total size of the updates that the run had logged when the checkpoint was written."""
@@ -91,6 +93,7 @@ def describe_checkpoint(name: FolderName, state: dict[str, Any]) -> KeptModel:
             step=int(bookkeeping.get("rounds", {}).get("t", 0)),
             versions=tuple(state["versions"]),
             checkpoint=name,
+            due_step=int(bookkeeping.get("due_step", 0)),
             size_bytes=int(state["tensor_bytes"]),
             log_bytes=int(bookkeeping.get("log_bytes", 0)),
             training_loss=None if loss is None else float(loss),
@@ -155,7 +158,9 @@ def kept_models(storage: Storage, evaluations: Sequence[Evaluation] = ()) -> lis
     names = list_folders(storage, CHECKPOINT)[0]
     best = read_best(storage)
     # The end of a run saves the same weights twice. The newer checkpoint stands for both.
-    models = {model.versions: model for name in names if (model := read_checkpoint(storage, name))}
+    models: dict[tuple[int, ...], KeptModel] = {}
+    for each in filter(None, (read_checkpoint(storage, name) for name in names)):
+        models[each.versions] = replace(each, due_step=each.due_step or models.get(each.versions, each).due_step)
     checkpoints = list(models.values())
     if best is not None and best.evaluation is not None and best.checkpoint in (None, *names):
         models.setdefault(best.versions, best)
@@ -175,10 +180,13 @@ def kept_models(storage: Storage, evaluations: Sequence[Evaluation] = ()) -> lis
 
 
 def find_model(models: Sequence[KeptModel], wanted: Wanted, run: str) -> KeptModel:
-    """Return the model of the wanted step, or the best one. Raises SettingError if it was not kept."""
+    """Return the model of the wanted step or the one that was due then, or the best one. Raises SettingError."""
     for model in reversed(models):
         is_wanted = model.is_best if wanted == "best" else model.step == wanted
         if is_wanted:
+            return model
+    for model in models:
+        if model.due_step and model.due_step == wanted:
             return model
     problem = f"step {wanted} of {run} was not kept"
     if wanted == "best":

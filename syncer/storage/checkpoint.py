@@ -25,6 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...common import units
 from ...common.config import RunSettings
 from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed, SettingError
 from ...common.log import get_logger
@@ -85,11 +86,12 @@ class Checkpoints:
         saved_at: Unix time of the last checkpoint that was read or written; None if there is none.
     """
 
-    def __init__(self, storage: Storage, keep_bytes: float = 0.0) -> None:
+    def __init__(self, storage: Storage, keep_bytes: float = 0.0, *, keeps_periodic: bool = False) -> None:
         """Manage the checkpoints in `storage`. `keep_bytes` is the budget for all but the last two and the best."""
         self.storage = storage
         self.log = Log(storage)
         self._keep_bytes = keep_bytes
+        self._keeps_periodic = keeps_periodic
         self._described: dict[FolderName, KeptModel | None] = {}
         self._unwritten_best: KeptModel | None = None
         """A new best model that has not been written to best.json yet, or None."""
@@ -169,7 +171,7 @@ class Checkpoints:
         self._write_best()
         best = read_best(self.storage)
         required = {name for name in (names[-1], previous, best.checkpoint if best else None) if name}
-        kept = thin(self._intact_models(names), required, self._budget_bytes())
+        kept = thin(self._intact_models(names), required, self._budget_bytes(), keeps_periodic=self._keeps_periodic)
         log_from = previous.position if previous else 0
         if best is not None or self._evaluation is not None:
             log_from = min(log_from, evaluation_window(kept))
@@ -184,6 +186,18 @@ class Checkpoints:
             name: known[name] if name in known else read_checkpoint(self.storage, name) for name in names
         }
         return [model for name, model in self._described.items() if model and name not in self._damaged]
+
+    def describe_small_budget(self, model: GlobalModel) -> str:
+        """Return a warning if no older checkpoint of `model` fits into the budget; otherwise ''."""
+        needed = (12 if model.settings.outer_momentum else 8) * model.plan.parameters
+        with suppress(OSError):  # a failing storage has warnings of its own
+            if (budget := self._budget_bytes()) < needed:
+                remedy = "raise --keep-gb" if budget == self._keep_bytes else "use a larger disk"
+                return (
+                    f"a checkpoint takes {units.size(needed)}, but older ones may take {units.size(budget)}, so only "
+                    f"the last two and the best are kept; to be able to go back after a loss spike, {remedy}"
+                )
+        return ""
 
     def _budget_bytes(self) -> float:
         if isinstance(self.storage, FolderStorage):

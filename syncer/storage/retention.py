@@ -13,7 +13,13 @@ both in global steps. So the kept checkpoints get sparser with age.
 """
 
 
-def thin(checkpoints: Sequence[KeptModel], required: Collection[FolderName], budget_bytes: float) -> list[KeptModel]:
+def thin(
+    checkpoints: Sequence[KeptModel],
+    required: Collection[FolderName],
+    budget_bytes: float,
+    *,
+    keeps_periodic: bool = False,
+) -> list[KeptModel]:
     """Return the checkpoints to keep, at intervals that grow with their age.
 
     With one checkpoint per 100 steps and enough room, a run at step 3,000 keeps 11 of its 30: those of steps 800,
@@ -24,6 +30,7 @@ def thin(checkpoints: Sequence[KeptModel], required: Collection[FolderName], bud
         checkpoints: Oldest first.
         required: These are always kept, and do not count toward the budget. The newest must be among them.
         budget_bytes: Limit of the total size of the others.
+        keeps_periodic: Whether those of --checkpoint-every are deleted only for the budget, and after all others.
     """
     kept = list(checkpoints)
 
@@ -33,9 +40,13 @@ def thin(checkpoints: Sequence[KeptModel], required: Collection[FolderName], bud
             return 0.0
         return (after - before) / (kept[-1].step - after + 1)
 
+    def cost(index: int) -> tuple[bool, float]:
+        return keeps_periodic and kept[index].due_step > 0, gap_without(index)
+
     while optional := [index for index, model in enumerate(kept[:-1]) if model.checkpoint not in required]:
-        cheapest = min(optional, key=gap_without)
-        if gap_without(cheapest) > MAX_GAP and sum(kept[index].size_bytes for index in optional) <= budget_bytes:
+        cheapest = min(optional, key=cost)
+        is_periodic, gap = cost(cheapest)
+        if (is_periodic or gap > MAX_GAP) and sum(kept[index].size_bytes for index in optional) <= budget_bytes:
             break
         del kept[cheapest]
     return kept

@@ -61,8 +61,8 @@ def test_either_option_extends_a_run_once(given: dict[str, Any], expected: tuple
     assert continued_setup("it", extended, given) == extended, "a restarted container repeats its options"
 
 
-def test_epochs_neither_shorten_a_run_nor_replace_its_steps() -> None:
-    with pytest.raises(SettingError, match=r"--epochs 0\.5 is below the 1 of it"):
+def test_epochs_neither_end_a_run_in_the_past_nor_replace_its_steps() -> None:
+    with pytest.raises(SettingError, match=r"--epochs 0\.5 would end it at step 5, but it has reached step 10"):
         continued_setup("it", STARTED, {"epochs": 0.5})
     with pytest.raises(SettingError, match="use --steps"):
         continued_setup("it", MODEL, {"epochs": 2.0})
