@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, cast
 import torch
 from typing_extensions import assert_never
 
-from ..common.config import DEFAULT_KEEP_GB, RunSettings, SyncerConfig
+from ..common.config import DEFAULT_KEEP_GB, HEARTBEAT_SECONDS, RunSettings, SyncerConfig
 from ..common.errors import (
     LOST_STORAGE_ADVICE,
     DilocoError,
@@ -72,6 +72,8 @@ SAVED_SECONDS = 0.05
 """Polling interval while the end of the run is waiting for a write."""
 REPLAY_KERNELS_FROM = 10**8
 """Model size, in parameters, from which recovery waits for the compiled kernels to speed up the replay."""
+MIN_STORAGE_BYTES_PER_SECOND = 10**6
+"""If the initial model is written more slowly, the storage counts as hung: heartbeats and the lease then end."""
 HELLO_SECONDS = 0.05
 """Time per loop iteration for joins. Further Hellos are dropped, and their senders repeat them. So a crowd of joiners
 cannot delay heartbeats and deltas, and leaves no backlog."""
@@ -196,24 +198,30 @@ class Syncer:
         seeding = Seeding(leader, self._read_init)
         seeding.update_status(self.clock.now(), time.monotonic())
         self._announce_start(leader, resumed=False, step=0)
-        while not leader.ended:
-            now, real = self._wait(leader, seeding.idle_seconds(time.monotonic()))
-            if self._stop_requested:
-                seeding.stop(now, dismisses_learners=self._dismisses_learners)
-            for message in self._messages():
-                seeding.receive(message, now, real)
-                if seeding.model is not None:  # its last receipt stays queued until version 0 is durable
-                    return self._start_run(leader, seeding.model, seeding.source)
-                self._flush_output(leader)
-            seeding.tick(now, real)
-            self._flush_output(leader)
-            self._send_data()
+        while seeding.model is None and not leader.ended:
+            self._seeding_turn(leader, seeding)
+        if seeding.model is not None:
+            return self._start_run(leader, seeding, seeding.model)
         self._close_writer()
         if self._error is None:
             self.telemetry.event("syncer_stopped", state="stopped", saved=True)
             seeding.update_status(self.clock.now(), time.monotonic())
             self._publish_status(leader)
         return None
+
+    def _seeding_turn(self, leader: Leader, seeding: Seeding) -> None:
+        now, real = self._wait(leader, seeding.idle_seconds(time.monotonic()))
+        had_model = seeding.model is not None
+        if self._stop_requested and not had_model:
+            seeding.stop(now, dismisses_learners=self._dismisses_learners)
+        for message in self._messages():
+            seeding.receive(message, now, real)
+            if seeding.model is not None and not had_model:
+                return
+            self._flush_output(leader)
+        seeding.tick(now, real)
+        self._flush_output(leader)
+        self._send_data()
 
     def _flush_output(self, leader: Leader) -> None:
         """Execute the pending actions of the seeding stage."""
@@ -226,16 +234,27 @@ class Syncer:
         self._lease.busy()
         return read_model(plan, path, learners_model)
 
-    def _start_run(self, leader: Leader, model: GlobalModel, source: str) -> SyncerCore:
+    def _start_run(self, leader: Leader, seeding: Seeding, model: GlobalModel) -> SyncerCore:
         """Make version 0 durable, and return a core that serves it."""
         config = self.config
         self._lease.busy()
         needs_copy = config.storage and config.task is not None  # for an evaluator that starts after the first merge
-        self.checkpoints.write_version_zero(model, open_storage(config.directory) if needs_copy else None)
+        copy_to = open_storage(config.directory) if needs_copy else None
+        model_bytes = 4 * model.plan.parameters + model.plan.layout.static_bytes
+        with ThreadPoolExecutor(1, "version-zero") as thread:
+            written = thread.submit(self.checkpoints.write_version_zero, model, copy_to)
+            # A learner that is told to wait asks again only after a pause, so a quick write is simply awaited.
+            wait([written], HEARTBEAT_SECONDS)
+            silent_from = time.monotonic() + PATIENCE_SECONDS + model_bytes / MIN_STORAGE_BYTES_PER_SECOND
+            while not (written.done() or leader.ended) and time.monotonic() < silent_from:
+                self._seeding_turn(leader, seeding)
+            written.result()
         RunFolder(config.directory.parent).initial_model.unlink(missing_ok=True)
-        leader.actions.event("seeded", source=source, fragments=model.plan.P, parameters=model.plan.parameters)
+        leader.actions.event("seeded", source=seeding.source, fragments=model.plan.P, parameters=model.plan.parameters)
         self._flush_output(leader)
-        return self._new_core(leader, FragmentStore(model, leader.term), WriteAhead())
+        core = self._new_core(leader, FragmentStore(model, leader.term), WriteAhead())
+        core.admission.gate.take_over(seeding.gate)
+        return core
 
     def _recover(self, leader: Leader, restored: Restored, log: Log) -> SyncerCore:
         """Replay the log onto a checkpoint, and return a core that continues from the result."""

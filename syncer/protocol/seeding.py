@@ -99,12 +99,16 @@ class Candidates:
         if len(self._arrived) < self._expected:
             self._arrived.add(name)
 
-    def offer(self, hello: Hello, now: float) -> bool:
-        """Record that a learner offers its weights, and return whether it is chosen. The earliest wins a tie."""
+    def note_offer(self, hello: Hello, now: float) -> None:
         offers = {name: each for name, each in self._offers.items() if now - each[1] < SILENCE_SECONDS}
         self._offers = offers
         if hello.name in offers or len(offers) < MAX_WAITING:
             offers[hello.name] = hello.start_fraction, now
+
+    def offer(self, hello: Hello, now: float) -> bool:
+        """Record that a learner offers its weights, and return whether it is chosen. The earliest wins a tie."""
+        self.note_offer(hello, now)
+        offers = self._offers
         is_gathering = len(self._arrived) < self._expected and now < self._deadline
         if is_gathering or hello.name != max(offers, key=lambda name: offers[name][0]):
             return False
@@ -115,7 +119,7 @@ class Candidates:
 class Seeding:
     """Obtains a new run's initial model (version 0) from one of its learners, or from the --init file.
 
-    Once `model` is set, the caller stores it and builds a `SyncerCore`.
+    Once `model` is set, the caller stores it, while it keeps passing messages here, and then builds a `SyncerCore`.
     """
 
     def __init__(self, leader: Leader, read_init: ModelReader) -> None:
@@ -131,6 +135,9 @@ class Seeding:
         """The partly received initial model; None while no learner is chosen to upload it."""
         may_resume = self._config.task is None and self._config.init is None
         self._candidates = Candidates(self._config.learners if may_resume else 0)
+        self.gate = StartGate(self._config, leader.actions)
+        """Counts the learners of --wait-for. Any of them may have the checkpoint, so none is chosen before the last."""
+        self._awaits_all = may_resume and self._config.wait_for > 1
         self._dismisses_learners = False
         self._stuck: set[str] = set()
         """Names of learners that were chosen to send version 0 and stopped sending."""
@@ -150,6 +157,11 @@ class Seeding:
                 self._leader.ask_to_leave(message.who)
             case _ if self._leader.ended:
                 pass
+            case Hello() if self.model is not None:
+                reason = "the syncer is writing the initial model to its storage"
+                self._leader.welcome(message.who, Reply("wait", reason, countdown=round(1000 * now)))
+            case Seed() if self.model is not None:
+                self._leader.acknowledge(message, ())  # a duplicate
             case Hello():
                 self._hello(message, now)
             case Seed():
@@ -187,6 +199,13 @@ class Seeding:
         if hello.share_model and hello.start_fraction == 1:
             return Reply("refused", FINISHED_CHECKPOINT)
         self._candidates.note_arrival(hello.name, now)
+        if self._awaits_all:
+            reason = self.gate.hold(hello, now)
+            self._awaits_all = len(self.gate.waiting) < self._config.wait_for
+            if hello.share_model:
+                self._candidates.note_offer(hello, now)
+            if self._awaits_all:
+                return Reply("wait", reason, countdown=round(1000 * now))
         if self._upload is not None and self._has_lapsed(self._upload, now):
             self._upload = None
         if self._upload is None and not (hello.share_model or self._complete_init(hello)):
@@ -273,8 +292,9 @@ class Seeding:
     def stop(self, now: float, *, dismisses_learners: bool) -> None:
         """Exit at once, since there is nothing to save."""
         self._dismisses_learners = dismisses_learners
-        if dismisses_learners and self._upload is not None:
-            self._leader.ask_to_leave(self._upload.who)
+        if dismisses_learners:
+            for who in {*self.gate.waiting, *([self._upload.who] if self._upload else [])}:
+                self._leader.ask_to_leave(who)
         self._send_heartbeat(SyncerPhase.STOPPING, now)
         self._leader.end()
 
@@ -287,12 +307,14 @@ class Seeding:
         if self.idle_seconds(real) <= 0 and not self._leader.ended:
             self._leader.heartbeats.sent(self._state, real)
             self._send_heartbeat(self._phase, now)
+            if self._awaits_all:
+                self.gate.drop_silent(now)
             self.update_status(now, real)
             self._leader.actions.append(PublishStatus())
 
     @property
     def _phase(self) -> SyncerPhase:
-        return SyncerPhase.SEEDING if self._upload else SyncerPhase.WAITING
+        return SyncerPhase.SEEDING if self._upload or self.model else SyncerPhase.WAITING
 
     def _send_heartbeat(self, phase: SyncerPhase, now: float) -> None:
         heartbeat = self._leader.heartbeats.build(
@@ -311,7 +333,7 @@ class Seeding:
         upload = self._upload
         state = SyncerState(
             phase="stopped" if leader.ended else self._phase.value,
-            start_wait="" if leader.ended else StartGate(self._config, leader.actions).status,
+            start_wait="" if leader.ended else self.gate.status,
             steps=self._state.steps,
             seeder=upload.who[0] if upload else "",
             seed_progress_at=upload.progress_at if upload else 0.0,

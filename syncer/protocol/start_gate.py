@@ -69,6 +69,7 @@ class StartGate:
         self._actions = actions
         self._waiting: dict[str, tuple[Hello, float]] = {}
         self._first_at = self._newest_at = 0.0
+        self._announced: set[Who] = set()
 
     @property
     def waiting(self) -> list[Who]:
@@ -94,7 +95,9 @@ class StartGate:
         self._waiting[hello.name] = hello, now
         if is_new:
             self._newest_at = now
-            self._announce("arrived", hello.name, "is ready")
+            if hello.who not in self._announced:
+                self._announce("arrived", hello.name, "is ready")
+            self._announced.discard(hello.who)
         # A learner may have died just before the last one arrived, so it counts only after its next Hello.
         confirmed = sum(heard_at >= self._newest_at for _, heard_at in self._waiting.values())
         if confirmed < self._config.wait_for:
@@ -102,6 +105,10 @@ class StartGate:
         seconds_left = max(0.0, self._patience_seconds() - (now - self._first_at))
         self.is_open = not seconds_left
         return f"waiting up to {seconds_left:.1f} s for more learners; the run has {len(self._waiting)}"
+
+    def take_over(self, earlier: StartGate) -> None:
+        """Remember who has arrived before the run had a model, so that they are not announced twice."""
+        self._announced = set(earlier.waiting)
 
     def drop_silent(self, now: float) -> None:
         for name, (_, heard_at) in list(self._waiting.items()):
