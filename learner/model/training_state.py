@@ -129,7 +129,7 @@ def _copy_with(optimizer: Optimizer, stand_ins: Mapping[Any, torch.Tensor]) -> O
     return copy
 
 
-class _WithoutCollectives(TorchDispatchMode):
+class _WithoutCollectives(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Raises RuntimeError in place of any communication between ranks."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

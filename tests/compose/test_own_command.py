@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from composed import FILE, Project
+from waiting import wait_for
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(1200)]
 
@@ -28,6 +32,19 @@ model, trainer = Model(), lightning.Trainer(max_steps=120, logger=False, enable_
 trainer.fit(model, torch.utils.data.DataLoader(torch.randn(400, 4), batch_size=4, shuffle=True))
 pathlib.Path(socket.gethostname() + ".result").write_text(str(model.layers[0].weight.tolist()))
 """
+SLOW_SAVER = """
+import pathlib, sys, time
+import decoupled_diloco, torch
+
+with decoupled_diloco.join(torch.nn.Linear(64, 64), None, leave_on_sigterm=True, notice_seconds=120) as session:
+    while session.step(1):
+        pathlib.Path("training").touch()
+        time.sleep(1)
+    time.sleep(40)
+    pathlib.Path("saved").touch()
+sys.exit(143)
+"""
+EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def test_the_replicas_of_an_unchanged_script_train_one_model(place: Path, build_files: list[str]) -> None:
@@ -43,3 +60,29 @@ def test_the_replicas_of_an_unchanged_script_train_one_model(place: Path, build_
     assert (summary["state"], summary["steps"]) == ("finished", 120)
     first, second = (file.read_text() for file in place.glob("*.result"))
     assert first == second
+
+
+def test_the_pretraining_example_meets_its_budget(place: Path, build_files: list[str]) -> None:
+    shutil.copy(EXAMPLES / "pretrain.py", place)
+    subprocess.run([sys.executable, EXAMPLES / "pretrain_data.py"], cwd=place, check=True)
+    place.chmod(0o755)
+    files = [FILE, "compose/compose.command.yaml", *build_files]
+    with Project(small=False, files=files, project=str(place), command="python pretrain.py --steps 200") as project:
+        project.compose("build", "learner", seconds=600)
+        project.compose("up", "--no-build", seconds=400)
+        assert {each["State"]["ExitCode"] for each in project.containers()} == {0}
+        summary = json.loads(project.result("summary.json"))
+    assert summary["tokens_reported"] == pytest.approx(200 * 64 * 64, rel=0.03)
+    assert not summary["warnings"]
+
+
+def test_a_stop_waits_for_the_scripts_notice(place: Path, build_files: list[str]) -> None:
+    (place / "train.py").write_text(SLOW_SAVER)
+    place.chmod(0o777)
+    files = [FILE, "compose/compose.command.yaml", *build_files]
+    with Project(small=False, files=files, project=str(place), command="python train.py", learners="1") as project:
+        project.compose("build", "learner", seconds=600)
+        project.compose("up", "--no-build", "--detach", seconds=400)
+        wait_for((place / "training").exists, "the script trains", 200)
+        project.compose("stop", seconds=200)
+    assert (place / "saved").exists()

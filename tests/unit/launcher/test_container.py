@@ -98,3 +98,26 @@ def test_a_learner_behind_a_wrapper_gets_time_to_upload(tmp_path: Path) -> None:
         assert supervisor.wait() == 143
     assert (tmp_path / "uploaded").exists()
     assert not (tmp_path / "next-stage").exists()
+
+
+@pytest.mark.slow
+def test_a_remote_learner_that_has_trained_is_retried_after_a_reboot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DILOCO_DIRECTORY", str(tmp_path))
+    with start(tmp_path, UPLOADING_LEARNER) as supervisor:
+        wait_for((tmp_path / "ready").exists, "the script has joined")
+        supervisor.terminate()
+    (tmp_path / "starts").unlink()
+    script = "is_first and sys.exit(8); outcome.record_join(); outcome.record(outcome.FINISHED)"
+    assert supervise(tmp_path, script)[:2] == (0, 2)
+
+
+@pytest.mark.parametrize(("notices", "seconds"), [([], 30), ([1], 30), ([120, 25], 125)])
+def test_a_stop_waits_for_the_longest_notice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notices: list[int], seconds: int
+) -> None:
+    monkeypatch.setenv(outcome.VARIABLE, str(tmp_path))
+    for notice in notices:
+        outcome.record_join(notice)
+    assert outcome.stop_seconds(tmp_path) == seconds

@@ -173,6 +173,17 @@ def test_a_new_learner_opens_one_shard_to_continue_where_another_left() -> None:
     assert corpus.opened["b"] == list(range(18, 24))
 
 
+def test_a_shortened_run_ends_with_its_new_budget() -> None:
+    corpus = Corpus([300] * 16, 2400, storage=VirtualStorage())
+    network = corpus.run.network
+    for name in "ab":
+        corpus.add(name, stops_at=150, is_killed=False)
+        corpus.add(f"new-{name}", at=30)
+    network.at(25, partial(network.restart_syncer, steps=250))
+    trained, distinct = corpus.finish()
+    assert distinct == trained == pytest.approx(1000, rel=0.03)
+
+
 def test_the_data_is_divided_under_a_fixed_number_of_steps() -> None:
     corpus = Corpus([100] * 16, 400, steps=100)
     corpus.add("a")

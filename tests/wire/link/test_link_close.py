@@ -43,7 +43,7 @@ def test_no_argument_makes_close_discard_work(syncer: ManualSyncer, me: Trainer,
     assert merged_tokens(syncer) == [10, 10]
 
 
-@pytest.mark.parametrize(("code", "merged"), [(None, [10, 10]), (0, [10, 10]), (1, [])])
+@pytest.mark.parametrize(("code", "merged"), [(None, [10, 10]), (0, [10, 10]), (143, [10, 10]), (1, [])])
 def test_a_successful_exit_uploads_the_work(
     syncer: ManualSyncer, me: Trainer, code: int | None, merged: list[int]
 ) -> None:
@@ -51,6 +51,18 @@ def test_a_successful_exit_uploads_the_work(
     with pytest.raises(SystemExit), me.session:
         sys.exit(code)
     assert merged_tokens(syncer) == merged
+
+
+def test_an_exit_from_a_signal_handler_uploads_nothing(syncer: ManualSyncer, me: Trainer) -> None:
+    def handle(*_: object) -> None:
+        signal.signal(signal.SIGTERM, previous)
+        sys.exit(143)
+
+    me.step()
+    previous = signal.signal(signal.SIGTERM, handle)
+    with pytest.raises(SystemExit), me.session:
+        signal.raise_signal(signal.SIGTERM)
+    assert merged_tokens(syncer) == []
 
 
 def test_an_exit_that_interrupts_a_step_uploads_nothing(
