@@ -19,7 +19,7 @@ class Sliced(torch.optim.Optimizer):
     """Each rank holds the momentum of half of a group, under the group's first parameter."""
 
     @torch.no_grad()
-    def step(self, closure: Any = None) -> Any:
+    def step(self, closure: Any = None) -> Any:  # noqa: ARG002
         for group in self.param_groups:
             gradient = torch.cat([each.grad.flatten() for each in group["params"]])
             dist.all_reduce(gradient)
@@ -34,7 +34,7 @@ def main(folder: Path, address: str) -> None:
     optimizer = Sliced(model.parameters(), {"lr": 0.1})
     seen: dict[str, Any] = {"rows": [], "is_main": []}
     with join(model, optimizer, address=address) as session:
-        for row in session.shards(len(LENGTHS), lambda i: [(i, row) for row in range(LENGTHS[i])], max_passes=1):
+        for row in session.shards(len(LENGTHS), lambda i: [(i, n) for n in range(LENGTHS[i])], max_passes=1):
             model(torch.randn(4)).square().sum().backward()
             optimizer.step()
             pace(0.1)

@@ -34,9 +34,11 @@ def test_a_join_outlasts_a_slow_write_of_the_initial_model(tmp_path: Path, monke
         write(*arguments)
 
     monkeypatch.setattr(Checkpoints, "write_version_zero", write_slowly)
-    with syncer_run(tmp_path, **SMALL) as run:
-        with join(torch.nn.Linear(4, 4), None, address=run.address, join_timeout_seconds=8) as session:
-            assert session.versions == (0, 0)
+    with (
+        syncer_run(tmp_path, **SMALL) as run,
+        join(torch.nn.Linear(4, 4), None, address=run.address, join_timeout_seconds=8) as session,
+    ):
+        assert session.versions == (0, 0)
 
 
 @pytest.mark.slow
