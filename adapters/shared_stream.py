@@ -92,9 +92,10 @@ class _SharedStream:
         self._reads_rows = self._files > 1 and not loader.num_workers
 
         batch_size = loader.batch_size or 1
-        shards = _count_shards(loader, learners) if self._files > 1 else 1
+        resumes = session.progress.start_fraction > 0
+        shards = _count_shards(loader, learners, resumes=resumes) if self._files > 1 else 1
         # Workers take turns at the batches, so learners can skip each other's only if they have the same turns.
-        turns = (loader.num_workers, batch_size) if shards == 1 and loader.num_workers > 1 else ()
+        turns = (loader.num_workers, batch_size) if self._files == 1 and loader.num_workers > 1 else ()
         identity: object = self._files, turns, self._first_rows(prefetched)
         if not reads_for_all:
             identity = session.adapter.gather(identity)
@@ -194,13 +195,16 @@ def _count_files(loader: Any) -> int:
     return max(1, int(dataset.num_shards)) if is_divisible else 1
 
 
-def _count_shards(loader: Any, learners: int) -> int:
+def _count_shards(loader: Any, learners: int, *, resumes: bool) -> int:
     """Group a stream's files into shards that keep all workers busy, and that shuffle() mixes as widely as before."""
     stages = list(_stages(loader.dataset))
     spans_files = any(hasattr(stage, "ex_iterables") or getattr(stage, "batched", False) for stage in stages)
     changes_order = loader.num_workers > 1 or spans_files
     if changes_order and learners == 1:
         return 1  # a lone learner keeps the order of its script
+    is_shuffled = any(hasattr(stage, "buffer_size") for stage in stages)
+    if resumes and (changes_order or is_shuffled):
+        return 1  # only the script's own order tells what its checkpoint has trained on
     files: int = loader.dataset.num_shards
     mixed_files = max(getattr(stage, "max_input_shards", 1) for stage in stages)
     open_files: int = mixed_files * max(1, loader.num_workers)

@@ -174,7 +174,7 @@ class Job(NamedTuple):
         if compensation != "off" and (divides_steps or not divides_batch):
             text += "; to make up for the fewer steps, the learning rate then decays later"
             if epoch_factor > 1 and not self.has_epochs:
-                text += f", and they train on up to {epoch_factor:.3g} times the script's data, which takes longer"
+                text += f", and they train on up to {epoch_factor:.3g} times the script's data if there is enough"
             elif epoch_factor > 1:
                 text += (
                     f", and they make up to {epoch_factor * self.epochs:.3g} passes over the data, which takes longer "

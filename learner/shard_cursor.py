@@ -18,6 +18,7 @@ log = get_logger("learner")
 T = TypeVar("T")
 PROGRESS_SECONDS = 10.0
 """Interval of the log messages during a long skip."""
+EMPTY_RETRIES = 16
 ALL_EMPTY = "all {} shards are empty; check the data's path, and that each shard holds at least one whole batch"
 _END: Any = object()
 
@@ -63,7 +64,9 @@ class ShardCursor(Generic[T]):
 
     @property
     def are_all_empty(self) -> bool:
-        return len(self._empty) == self.shards
+        # Among several readers, one may get the same shards in every pass, and never see the others.
+        has_seen_only_empty = not self.counts.ended_rows and self.counts.ended_shards > self.shards + EMPTY_RETRIES
+        return len(self._empty) == self.shards or (has_seen_only_empty and not self.counts.rows)
 
     def pass_of(self, position: int) -> int:
         return position // SHARD_SIZE // self.shards

@@ -262,10 +262,8 @@ class SharedEpochs:
             return
         work = self._remaining / self._epoch_factor
         may_repeat = self.job.steps <= SHORT_JOB_STEPS or (self.job.has_epochs and self.job.epochs > 1)
-        if self._done and not may_repeat:
-            # Extra work comes only from unread data. Below a factor of 1, too much was added before the stream's
-            # length was known, and the progress catches up.
-            wanted = min(wanted, self.unread_ratio * self._done / work)
+        if math.isfinite(self.unread_ratio) and not may_repeat:  # extra work comes only from unread data
+            wanted = min(wanted, max(1.0, self.unread_ratio * self._done / work))
         if not math.isclose(wanted, self._epoch_factor, rel_tol=EPOCH_FACTOR_TOLERANCE):
             self._move_end(round_up(work * wanted) - self._remaining)
             self._epoch_factor = max(1.0, self._remaining / work)

@@ -89,10 +89,13 @@ class Stream:
 
     @property
     def unread_ratio(self) -> float:
-        """The first pass's estimated unread rows, divided by its read ones; infinity until a shard has ended."""
+        """The first pass's estimated unread rows, divided by its read ones."""
+        if not self.counts.ended_rows:  # the open shards may end at any moment, and the others may be no longer
+            opened = max(len(self.readers), self.unread[-1][0] // SHARD_SIZE + 1)
+            return max(0, self.shards - opened) / opened
         unread = self._unread_rows(self._pass_end(0))
         read = self.shards * self._shard_rows - unread
-        return unread / read if self.counts.ended_rows and read > 0 else math.inf
+        return unread / read if read > 0 else 0.0
 
     def mark_read(self, read: Sequence[Range]) -> None:
         unread = without(self.unread, read)

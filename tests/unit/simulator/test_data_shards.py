@@ -202,9 +202,9 @@ def test_learners_with_different_batch_sizes_meet_the_first_ones_budget(lengths:
     assert trained == pytest.approx(2400, rel=0.03)
 
 
-@pytest.mark.parametrize(("shard_rows", "expected"), [(150, 1270), (60, 960), (50, 800)])
-def test_compensation_adds_only_unread_data(shard_rows: int, expected: int) -> None:
-    corpus = Corpus([shard_rows] * 16, 800, 4, accumulation=1)
+@pytest.mark.parametrize(("shards", "shard_rows", "expected"), [(1000, 150, 1270), (16, 60, 960), (4, 200, 800)])
+def test_compensation_adds_only_unread_data(shards: int, shard_rows: int, expected: int) -> None:
+    corpus = Corpus([shard_rows] * shards, 800, 4, accumulation=1)
     for name in "abcd":
         corpus.add(name, seconds=0.3)
     trained, distinct = corpus.finish()
@@ -253,9 +253,11 @@ def test_a_learner_with_another_number_of_shards_gets_an_error() -> None:
     assert corpus.rows["a"][:400] == [divmod(row, 100) for row in range(400)]
 
 
-def test_a_corpus_of_empty_shards_is_an_error() -> None:
-    corpus = Corpus([0] * 3, 400, 1)
-    corpus.add("a")
+@pytest.mark.parametrize("learners", [1, 3])
+def test_a_corpus_of_empty_shards_is_an_error(learners: int) -> None:
+    corpus = Corpus([0] * 3, 400, learners)
+    for name in "abc"[:learners]:
+        corpus.add(name)
     with pytest.raises(SettingError, match="all 3 shards are empty"):
         corpus.finish()
 
