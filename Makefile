@@ -191,7 +191,7 @@ test-bench: setup
 # The tests mostly wait, so they run side by side. -rP prints their measured results.
 # Kill and freeze real processes hundreds of times, and check the guarantees of docs/operate/failures.md.
 chaos: setup
-	$(BIN)/pytest -m chaos -n 4 --dist loadgroup -raP --timeout=3600 tests/chaos
+	$(BIN)/pytest -m chaos -n 4 --dist loadgroup -raP --timeout=3600 tests/chaos tests/unit/simulator/test_data_shards.py
 
 # Let learners join and depart for an hour, and measure what grows (docs/operate/failures.md).
 soak: setup

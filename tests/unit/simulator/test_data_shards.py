@@ -133,7 +133,7 @@ def test_one_whole_pass_survives_a_slow_a_late_and_a_killed_learner(lengths: lis
     assert 0.97 * sum(lengths) <= distinct <= trained <= 1.03 * sum(lengths)
 
 
-@pytest.mark.slow
+@pytest.mark.chaos
 def test_one_pass_over_1000_shards_survives_600_departures() -> None:
     chance = Random(0)
     lengths = [chance.randrange(20, 100) for _ in range(1000)]

@@ -3,7 +3,7 @@
     python lab/benchmarks/scripts/up/shards.py --ranks 2
 
 A first learner reads 900 shards and leaves. A second one counts the shards that it opens before its first step, and
-then alternates between steps of 100 ms that take their four batches from shards(), and from a plain iterator.
+then mixes steps of 100 ms that take their four batches from shards(), and from a plain iterator.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from itertools import count, islice
+from random import Random
 from statistics import fmean
 
 import decoupled_diloco
@@ -22,7 +23,7 @@ import torch
 import torch.distributed as dist
 
 SHARDS, SHARD_BATCHES, ACCUMULATION = 1000, 50, 4
-STEPS, STEP_SECONDS = 200, 0.1
+STEPS, STEP_SECONDS = 300, 0.1
 
 
 def learn() -> None:
@@ -44,16 +45,17 @@ def learn() -> None:
     opened.clear()
     with decoupled_diloco.join(model, None) as session:
         sources = [session.shards(SHARDS, open_shard), count()]
-        seconds = []
-        for step in range(STEPS):
+        seconds: tuple[list[float], list[float]] = [], []
+        # In a random order, because merges fall on every n-th step.
+        for step, source in enumerate([0, *Random(0).choices([0, 1], k=STEPS)]):
             began_at = time.perf_counter()
-            for _ in islice(sources[step % 2], ACCUMULATION):
+            for _ in islice(sources[source], ACCUMULATION):
                 time.sleep(STEP_SECONDS / ACCUMULATION)
             session.step(1)
-            seconds.append(time.perf_counter() - began_at)
+            seconds[source].append(time.perf_counter() - began_at)
             if step == 0:
                 first_opened = list(opened)
-        ratio = round(fmean(seconds[::2]) / fmean(seconds[1::2]), 4)
+        ratio = round(fmean(seconds[0]) / fmean(seconds[1]), 4)
         print(json.dumps({"rank": session.data_rank, "opened_first": first_opened, "step_time_ratio": ratio}))
         session.finish()
     dist.destroy_process_group()
