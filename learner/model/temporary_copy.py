@@ -22,6 +22,7 @@ from torch import Tensor
 from ...common.files import nearest_existing
 from ...common.log import get_logger
 from ...common.process.limits import is_memory_backed
+from ...common.tensors.device import device_count
 from ...common.tensors.flat_vectors import bytes_of
 from ...common.tensors.spill_file import SpillFile
 from ...common.units import size
@@ -65,10 +66,10 @@ def _spill(tensors: Sequence[Tensor]) -> list[Tensor]:
 
 
 def _local_ranks() -> int:
-    """Return the number of ranks on this machine. Without torchrun's variable, assume one for each accelerator."""
+    """Return the number of ranks on this machine. Without torchrun's variable, assume one for each GPU."""
     if (given := os.environ.get("LOCAL_WORLD_SIZE", "")).isdecimal():
         return max(1, int(given))
-    return max(1, torch.accelerator.device_count()) if in_mesh() else 1
+    return max(1, device_count("cuda")) if in_mesh() else 1
 
 
 def _directories() -> Iterator[Path]:

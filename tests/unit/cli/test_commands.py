@@ -19,6 +19,10 @@ from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.run.orphan_file import orphan_metadata
 from decoupled_diloco.launcher.ports import broker_port
 from decoupled_diloco.launcher.preflight import new_name, prepare
+from decoupled_diloco.syncer.protocol.write_ahead import encode_entry
+from decoupled_diloco.syncer.storage.backend import open_storage
+from decoupled_diloco.syncer.storage.lease import Lease
+from decoupled_diloco.syncer.storage.log import Log
 from safetensors.numpy import save_file
 from transport import free_port
 
@@ -295,7 +299,6 @@ def test_a_resumed_run_keeps_its_settings_and_may_have_more_steps(stopped: RunFo
     [
         (["--quorum", "2"], "--quorum"),
         (["--width", "64"], "--width"),
-        (["--steps", "50"], "--steps 50"),
         (["--data", "other"], "--data other"),
     ],
 )
@@ -305,6 +308,17 @@ def test_a_resumed_run_refuses_what_would_change_it(
     Path("other").write_bytes(b"another text" * 100)
     assert named in refuse("up", "--resume", str(stopped.path), *arguments)
     assert stopped.setup().settings.steps == 100
+
+
+def test_a_resumed_run_can_be_shortened_to_a_step_that_is_ahead(refuse: Refuse, stopped: RunFolder) -> None:
+    log = Log(open_storage(stopped.storage_location))
+    log.take_over()
+    log.append(encode_entry({"rounds": {"t": 50}}, []))
+    Lease(log, stopped.path / "global", 5.0, print).release()
+    for command in ("up", "--resume"), ("syncer", "--dir"):
+        assert "has reached step 50 of 100" in refuse(*command, str(stopped.path), "--steps", "50")
+    prepare({"resume": stopped.path, "steps": 51}).lock.close()
+    assert stopped.setup().settings.steps == 51
 
 
 def test_a_resumed_run_is_where_it_was_unless_somebody_else_is_there(stopped: RunFolder) -> None:
@@ -333,7 +347,6 @@ def test_a_resumed_run_is_where_it_was_unless_somebody_else_is_there(stopped: Ru
         (["--own-model"], "--own-model"),
         (["--data", "other"], "--data other"),
         (["--layers", "3"], "--layers"),
-        (["--steps", "50"], "--steps 50"),
     ],
 )
 def test_a_syncer_refuses_what_would_change_the_run_that_it_finds(

@@ -66,6 +66,7 @@ OTHERS_OPTIONS = {
 OTHERS_NAMES = {"ps", "scp", "exited", "run1", "run10", "_bytes", "num_train_epochs", "warmup_steps"}
 """Commands and options of other programs, a container's state, examples, and the ending of a name."""
 OTHERS_NAMES |= {"lora_mlp_kernel", "lora_qkv_kernel", "lora_o_kernel", "SoftmaxLoss"}
+OTHERS_NAMES |= {"interleave_datasets", "limit_train_batches"}
 
 
 @cache
