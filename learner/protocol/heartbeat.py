@@ -43,6 +43,8 @@ HURRY_SECONDS = 1.0
 """How long a learner waits for its last messages to be sent when it leaves because of an error or Ctrl-C."""
 ABSENT_SECONDS = 1.0
 """How long a leaving learner waits for an unreachable broker before it exits without a Goodbye."""
+MIN_REPORT_SECONDS = 0.2
+"""A learner that reads shards sends a heartbeat with each delta, but at most this often."""
 _UNCONFIRMED = (
     "the syncer has not confirmed the last values of session.log(), so the summary and `diloco export --best` may "
     "ignore them; it was unreachable, or the run had ended. The syncer of a finished run waits ten minutes for a "
@@ -70,6 +72,7 @@ class HeartbeatReporter:
         """The achieved and the required download rate in bytes per second, or zeros unless the link is saturated."""
         self.download_seconds = 0.0
         self._is_member = False
+        self._sent_at = 0.0
         self._due = 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
         self.was_member = False
@@ -86,9 +89,11 @@ class HeartbeatReporter:
         self.was_member |= is_member
 
     def note_answer(self) -> None:
-        """Make a heartbeat due now that a delta is ready, unless the syncer already has this learner's step time."""
+        """Bring the next heartbeat forward now that a delta is ready, if the syncer needs it."""
         if not self._has_reported_speed:
             self._due = 0.0
+        elif self._mailbox.shard_report is not None:  # or a crash would make others repeat rows that were merged
+            self._due = min(self._due, self._sent_at + MIN_REPORT_SECONDS)
 
     def due(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[LearnerHeartbeat | Stop]:
         if not self._is_member:
@@ -107,6 +112,7 @@ class HeartbeatReporter:
             self._urgent_shard_report = self._mailbox.shard_report
             self._due = now
         if now >= self._due:
+            self._sent_at = now
             self._due = now + HEARTBEAT_SECONDS
             # Read first, so that the heartbeat that precedes a Stop includes the learner's last step.
             wants_stop = self._mailbox.wants_stop

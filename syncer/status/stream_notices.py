@@ -22,7 +22,7 @@ class StreamNotices:
     """Returns each message about the division of the data once."""
 
     def __init__(self) -> None:
-        self._announced: set[str] = set()
+        self._announced: dict[str, str] = {}
 
     def due(self, rounds: Rounds) -> list[tuple[str, str]]:
         """Return the kind and the text of each new message."""
@@ -41,8 +41,8 @@ class StreamNotices:
         has_planned_passes = rounds.shared is not None and rounds.shared.job.has_epochs and rounds.shared.job.epochs > 1
         if counts.repeated_rows > NOTABLE_SHARE * counts.rows and not has_planned_passes:
             found["data_repeated"] = _REPEATED
-        due = [(kind, message) for kind, message in found.items() if message not in self._announced]
-        self._announced = set(found.values())
+        due = [(kind, message) for kind, message in found.items() if message != self._announced.get(kind)]
+        self._announced |= found
         return due
 
 
