@@ -114,13 +114,24 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "initial_learners": COUNTS,
     "job": st.none()
     | st.builds(
-        Job, COUNTS, st.floats(1e-9, 1e12), INCARNATIONS, INCARNATIONS, INCARNATIONS, st.booleans(), st.floats(0, 1)
+        Job,
+        COUNTS,
+        st.floats(1e-9, 1e12),
+        INCARNATIONS,
+        INCARNATIONS,
+        INCARNATIONS,
+        st.booleans(),
+        st.floats(0, 1),
+        st.booleans(),
+        COUNTS,
     ),
     "job_state": st.none() | st.builds(JobState, COUNTS, COUNTS, st.floats(1, 1e4), st.floats(1, 3)),
     "assignments": tuples(st.builds(AssignedRows, NAMES, INCARNATIONS, st.floats(1, 1e4), RANGES, st.floats(0, 1))),
     "start_fraction": st.floats(0, 1),
     "accumulation_steps": st.integers(1, 2**32),
     "share_steps": st.booleans(),
+    "global_batch_size": COUNTS,
+    "first_losses": COUNTS,
     "batch_share": st.floats(2**-32, 1),
     "mean_batch_share": st.floats(2**-32, 1),
     "scales_lr": st.booleans(),
@@ -205,6 +216,11 @@ PARTICULAR: dict[tuple[str, str], st.SearchStrategy[Any]] = {
     ("fragment", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS, COUNTS, COUNTS)),
     ("fragment", "name"): st.just("_") | NAMES,
     ("goodbye", "reason"): st.sampled_from(["finished", "left", "stopped", "diverged", "failed"]),
+    ("heartbeat", "shards"): tuples(
+        st.tuples(NAMES, INCARNATIONS, st.integers(1, 2**20), st.booleans(), tuples(RANGES, 2), COUNTS, INCARNATIONS), 2
+    ),
+    ("learner_heartbeat", "shards"): st.none()
+    | st.tuples(COUNTS, st.integers(1, 2**20), tuples(COUNTS), RANGES, st.tuples(*[COUNTS] * 4)),
     ("hello", "steps"): st.integers(0, 2**40),
     ("welcome", "reason"): text(1000),
     ("receipt", "reason"): text(1000),
