@@ -139,10 +139,10 @@ def test_a_dismissed_learner_exits_with_its_work_merged_and_can_join_the_resumed
 
 
 def test_a_learner_that_waits_for_the_start_is_dismissed_too(tmp_path: Path) -> None:
-    with syncer_run(tmp_path) as run, ThreadPoolExecutor() as pool:
+    with logged(tmp_path) as events, syncer_run(tmp_path) as run, ThreadPoolExecutor() as pool:
         restart(run, tmp_path / "run", wait_for=2)
         joining = pool.submit(join, nn.Linear(4, 4), None, address=run.address, run="run")
-        wait_for(lambda: run.core.admission.gate.waiting, "the learner waits")
+        wait_for(lambda: events("arrived"), "the learner waits")
         run.syncer.dismiss()
         with pytest.raises(RunStopped):
             joining.result(60)
