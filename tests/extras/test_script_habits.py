@@ -212,7 +212,9 @@ def test_a_script_without_a_length_trains_until_it_stops(run: SyncerRun, *, is_t
 
 def test_sigterm_ends_the_wait_for_other_learners(run: SyncerRun) -> None:
     def terminate() -> None:
-        wait_for(lambda: run.core.admission.gate.waiting, "the learner waits")
+        wait_for(
+            lambda: (latest := run.leader.status.latest) and "1 of 2" in str(latest.run.start_wait), "the learner waits"
+        )
         os.kill(os.getpid(), signal.SIGTERM)
 
     run.stop()
