@@ -1,12 +1,14 @@
 """A memory pool for fragments and payloads, which reuses blocks that are no longer referenced.
 
 Fresh memory costs several times as much as a copy, because the system zeroes each page on first use. A new version of a
-fragment replaces one of the same size, so a process soon stops allocating.
+fragment replaces one of the same size, so a process soon stops allocating. A forked child sees the blocks as zeros, so
+no tensor from this pool may be handed to a script.
 """
 
 from __future__ import annotations
 
 import mmap
+import sys
 import weakref
 from collections import defaultdict, deque
 from contextlib import suppress
@@ -15,6 +17,8 @@ POOLED_BYTES = 2**18
 """Minimum size of a pooled allocation. Smaller ones come from malloc, which already reuses memory."""
 KEPT = 8
 """Unused blocks to keep per size: two merges in flight replace six vectors, and a checkpoint releases more."""
+_MADV_WIPEONFORK = 18
+"""From Linux's mman.h. Python has no name for it."""
 
 _blocks: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 _unused: defaultdict[int, deque[mmap.mmap]] = defaultdict(lambda: deque(maxlen=KEPT))
@@ -55,5 +59,9 @@ def _new_block(size: int) -> mmap.mmap:
     if hasattr(mmap, "MADV_HUGEPAGE"):
         with suppress(OSError):  # a kernel without large pages
             block.madvise(mmap.MADV_HUGEPAGE)
+    if sys.platform == "linux":
+        # A forked loader worker would keep the old content of every block that this process then reuses.
+        with suppress(OSError):  # a sandbox may lack it
+            block.madvise(_MADV_WIPEONFORK)
     _blocks.add(block)
     return block

@@ -142,7 +142,7 @@ class LocalModel:
 
     def vector(self, fragment: Fragment) -> Tensor:
         """Return the fragment's values as a new flat f32 host vector with zero padding. Waits for the device."""
-        out = torch.zeros(fragment.length, dtype=torch.float32, device="cpu")
+        out = new_vector(fragment.length).zero_()
         for view, source in zip(views(fragment, out), self.sources(fragment), strict=True):
             view.copy_(source.cpu())  # MPS can garble a copy that also converts the dtype
         return out
