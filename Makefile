@@ -23,7 +23,7 @@ WITHOUT_SIMULATIONS := $(addprefix --ignore=,$(SIMULATIONS))
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-simulations test-slow test-slow-part check setup test-storage test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes clean
+.PHONY: help run test test-fast test-simulations test-slow test-slow-part check setup test-storage test-throttled test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes clean
 
 help:            ## list the common targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "%-17s %s\n", $$1, $$2}'
@@ -87,6 +87,10 @@ $(S3): $(DONE)
 # Install an S3 server (MinIO, from conda-forge), and test --storage against it.
 test-storage: $(S3)
 	$(BIN)/pytest -m storage tests/storage
+
+# Train on storage and a link so slow that each transfer of the model takes over 90 s.
+test-throttled: $(S3)
+	$(BIN)/pytest -m throttled -raP tests/storage
 
 $(EXTRAS): $(DONE)
 	$(BIN)/$(INSTALL) --editable '.[huggingface,lightning,tensorboard,test-extras]'

@@ -70,6 +70,10 @@ DEFAULT_KEEP_GB = 10.0
 KEEP_GB_BOUNDS = {"at_least": 0, "at_most": 10**6}
 HEARTBEAT_SECONDS = 1.0
 """Interval between the syncer's heartbeats."""
+SLOWEST_BYTES_PER_SECOND = 2**17
+SLOWEST_LOCAL_BYTES_PER_SECOND = 10**7
+"""If the progress of work cannot be observed, its timeout grows by its size divided by one of these rates: the first
+for a transfer, and the second for hashing, encoding, or flushing a file."""
 MOMENTUM_ROUNDS = 200
 """Outer momentum triggers a warning in runs with up to this many rounds per fragment. It hardly changed the final loss
 in such runs; longer runs were not measured (docs/method/earlier-results.md)."""
@@ -650,12 +654,12 @@ class SyncerConfig(Settings):
     stop_seconds: float = 4.0
     """Seconds to wait for open rounds when stopping."""
     dismiss_seconds: float = 30.0
-    """Seconds to wait for learners that were told to leave to upload their work."""
+    """Seconds to wait for learners that were told to leave, counted from the latest chunk of their last deltas."""
     drain_seconds: float = 30.0
     """Seconds without a message from any learner after which the syncer of a finished run exits, even if some learners
     have not left. The exit code is still 0."""
     drain_most_seconds: float = 600.0
-    """Maximum seconds to serve a finished run. A learner gives up after the same time without a heartbeat."""
+    """Maximum seconds to serve a finished run once its learners have downloaded the final model."""
     key: KeySource | None = None
     """Key file with the syncer role, or its text, if the broker requires keys. It also determines the run's name."""
     threads: int = setting(0, at_least=0)

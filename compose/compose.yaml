@@ -172,7 +172,7 @@ services:
       target: syncer
       args: *torch
     command: [--supervise, --log-file, "/results/${DILOCO_RUN:-run}/logs/syncer.jsonl", syncer, --stop-redis]
-    stop_grace_period: 10m # time to save the model
+    stop_grace_period: 25h # the supervisor kills a syncer whose save makes no progress
     networks: [default, store]
     environment:
       <<: [*client, *settings]

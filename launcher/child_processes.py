@@ -6,6 +6,7 @@ Each child leads its own session, so that Ctrl-C in a terminal reaches only the 
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import signal
@@ -96,10 +97,17 @@ class ChildProcesses:
         while self.running(names) and time.monotonic() < deadline and not is_interrupted():
             time.sleep(_POLL_SECONDS)
 
-    def stop(self, names: Container[str], deadline: float, number: int = signal.SIGTERM) -> list[str]:
-        """Send a signal, then SIGKILL at the deadline. Returns the names of the children that had to be killed."""
+    def stop(
+        self,
+        names: Container[str],
+        deadline: float,
+        number: int = signal.SIGTERM,
+        may_kill: Callable[[], bool] = lambda: True,
+    ) -> list[str]:
+        """Send a signal, then SIGKILL once the deadline has passed and `may_kill`. Returns the killed children."""
         self._send(number, names)
         self.wait(names, deadline)
+        self.wait(names, math.inf, may_kill)
         killed = list(self.running(names))
         self._send(signal.SIGKILL, names)
         self.wait(names, time.monotonic() + 5)

@@ -148,6 +148,7 @@ class _Service:
 
     def _wait(self, child: int, outcomes: Path) -> int:
         """Return the child's exit code. Meanwhile, pass on a stop request, and reap the container's orphans."""
+        is_syncer = self._role is Role.SYNCER
         stopped_at = None
         stop_seconds = 0.0
         while True:
@@ -158,10 +159,10 @@ class _Service:
                 return os.waitstatus_to_exitcode(status)
             if self._is_stopping and stopped_at is None:
                 stopped_at = time.monotonic()
-                stop_seconds = outcome.stop_seconds(outcomes)
+                stop_seconds = outcome.SYNCER_STOP_SECONDS if is_syncer else outcome.stop_seconds(outcomes)
                 os.kill(child, signal.SIGTERM)
             is_overdue = stopped_at is not None and time.monotonic() - stopped_at > stop_seconds
-            if is_overdue and self._role is not Role.SYNCER:
+            if is_overdue and not outcome.is_making_progress(outcomes):
                 echo(f"diloco: killing the {self._name}, which did not stop within {stop_seconds:.0f} s", err=True)
                 os.kill(child, signal.SIGKILL)
                 return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

@@ -17,7 +17,7 @@ from typing import Any
 
 from rich.table import Table
 
-from ..common.config import OUT_OF_TIME, LearnerConfig, check_bounds
+from ..common.config import OUT_OF_TIME, SLOWEST_BYTES_PER_SECOND, LearnerConfig, check_bounds
 from ..common.errors import DilocoError, PeerLost, SettingError
 from ..common.files import write_text
 from ..common.log import get_logger
@@ -404,12 +404,15 @@ def evaluate_and_report(
 
     folder = RunFolder((config.directory or Path()).absolute())
 
-    def report() -> None:
-        deadline = time.monotonic() + _SUMMARY_SECONDS
+    def report(model_bytes: int = 0) -> None:
+        seconds = _SUMMARY_SECONDS
+        if folder.holds_run:  # the syncer exports the model first
+            seconds += model_bytes // SLOWEST_BYTES_PER_SECOND
+        deadline = time.monotonic() + seconds
         while not folder.is_finished():
             if time.monotonic() >= deadline:
                 raise DilocoError(
-                    f"the run has ended, but after {_SUMMARY_SECONDS:g} s {folder.name}/summary.json does not say so; "
+                    f"the run has ended, but after {seconds:g} s {folder.name}/summary.json does not say so; "
                     "check that --dir is the folder that its syncer writes"
                 )
             time.sleep(_POLL_SECONDS)

@@ -301,11 +301,10 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
         setup = new_setup({**given, "run": run, "directory": folder.path}, given.get("quorum"))
     else:
         if is_new:
-            check_run_name(replace(before, storage=storage), key.run if key else given.get("run", ""))
+            before = replace(before, storage=storage)
+            check_run_name(before, key.run if key else given.get("run", ""))
         try:
-            setup = continued_setup(
-                f"--storage {storage}" if is_new else folder.name, before, given, None if is_new else folder
-            )
+            setup = continued_setup(f"--storage {storage}" if is_new else folder.name, before, given, folder)
         except SettingError as error:
             if not folder.is_finished():
                 raise
@@ -410,10 +409,8 @@ def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, 
     return with_time_limit(setup, options)  # a new run has its own clock, so the old limit does not apply
 
 
-def continued_setup(where: str, setup: Setup, given: Mapping[str, Any], folder: RunFolder | None = None) -> Setup:
+def continued_setup(where: str, setup: Setup, given: Mapping[str, Any], folder: RunFolder) -> Setup:
     """Return the setup for resuming the run in `where`: its saved setup, with the `given` length.
-
-    Without the run's `folder`, its progress is unknown, so the length can only be raised.
 
     Raises:
         SettingError: Any other given option would change the run.
@@ -446,9 +443,7 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any], folder: 
                 remedy += f", or continue from a checkpoint in a new run, with --init {setup.settings.run}@STEP"
             new, old = (SYNC_EVERY_NAMES.get(v, v) if name == "sync_every" else v for v in (given[name], current))
             raise SettingError(f"{option} {new} cannot change {where}, which has {old}; {remedy}")
-    return with_resumed_length(
-        where, setup, given, lambda: reached_step(folder, setup) if folder else setup.settings.steps
-    )
+    return with_resumed_length(where, setup, given, lambda: reached_step(folder, setup))
 
 
 def check_text(folder: RunFolder, setup: Setup, data: Path | None) -> None:

@@ -69,7 +69,8 @@ def syncer(prepared: Prepared, redis: str) -> Program:
     if config.share_data:
         options += ["--data-archive", str(prepared.folder.data_archive)]
     # The URL may contain a password, and other users can read command lines.
-    launch = _diloco(prepared, "syncer", ["syncer", *options], environment={variable("redis"): redis})
+    environment = {variable("redis"): redis, outcome.VARIABLE: str(outcomes_folder(prepared.folder, "syncer"))}
+    launch = _diloco(prepared, "syncer", ["syncer", *options], environment=environment)
     return Program("syncer", Role.SYNCER, launch)
 
 

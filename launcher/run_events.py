@@ -55,6 +55,8 @@ class RunEvents:
                     notes.append(str(event.get("message")))
                 case "data_differs" | "rows_differ" | "streams_differ" | "data_repeated" | "no_older_checkpoints":
                     notes.append(f"warning: {event.get('message')}")
+                case "syncer_busy" | "syncer_stalled":
+                    notes.append(str(event.get("message")))
                 case "left" | "lost":
                     self.external_learners.discard(name)
                 case "awaiting_learners" | "run_length" | "data_plan" | "checkpoint_resumed" | "dataset_size_differs":

@@ -34,9 +34,8 @@ log = get_logger("up")
 
 JOIN_NOTICE_SECONDS = 60.0
 """Time after which the user is told that a script has not joined."""
-# Time between the stop signal and SIGKILL for, respectively: the syncer; the evaluator and learners with nothing to
-# save; the broker and Redis. The syncer saves about 1 GB per 100 million parameters.
-_SYNCER_STOP_SECONDS = 600.0
+# Time between the stop signal and SIGKILL for, respectively: the evaluator and learners with nothing to save; the
+# broker and Redis.
 _LEARNERS_STOP_SECONDS = 2.0
 _REST_STOP_SECONDS = 1.0
 _LEARNERS_FINISH_SECONDS = 20.0
@@ -388,7 +387,9 @@ class Supervisor:
         self.killed_learners = tuple(killed)
         killed += self.processes.stop(others, time.monotonic() + _LEARNERS_STOP_SECONDS)
         number = DISMISS_SIGNAL if dismiss_external else signal.SIGTERM
-        killed += self.processes.stop(["syncer"], time.monotonic() + _SYNCER_STOP_SECONDS, number)
+        outcomes = programs.outcomes_folder(self.folder, "syncer")
+        deadline = time.monotonic() + outcome.SYNCER_STOP_SECONDS
+        killed += self.processes.stop(["syncer"], deadline, number, lambda: not outcome.is_making_progress(outcomes))
         killed += self.processes.stop(["broker", "redis"], time.monotonic() + _REST_STOP_SECONDS)
         if killed:
             log.warning("processes_killed", names=killed)

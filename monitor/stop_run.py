@@ -58,7 +58,7 @@ def stop_run(address: str, run: str, key: KeySource | None = None, timeout_secon
             uplinks[place] = PublishSocket(context, place.control_in, hwm_messages=CONTROL_MESSAGES, key=held)
             stack.callback(uplinks[place].close, linger=False)
         deadline = time.monotonic() + timeout_seconds
-        while time.monotonic() < deadline:
+        while time.monotonic() < max(deadline, brokers.busy_at + timeout_seconds):
             brokers.wait(POLL_SECONDS)
             for heartbeat in brokers.leader_heartbeats():
                 if heartbeat.model_hash:

@@ -49,12 +49,12 @@ def main(
     data: Path | None,
     eval_every_seconds: float,
     local: LocalOptions = NO_OPTIONS,
-    on_finished: Callable[[], None] = lambda: None,
+    on_finished: Callable[[int], None] = lambda _: None,
 ) -> int:
     """Evaluate the run at `config.broker` until it finishes or a stop signal arrives, and return the exit code.
 
-    `on_finished` is called after the last evaluation of a finished run. Raises a DilocoError if there is no run, the
-    run trains on a different dataset, or the dataset cannot be read.
+    `on_finished` is called with the model's size in bytes after the last evaluation of a finished run. Raises a
+    DilocoError if there is no run, the run trains on a different dataset, or the dataset cannot be read.
     """
     check_bounds("eval_every", eval_every_seconds, above=0)
     check_exists(data)
@@ -81,7 +81,7 @@ def main(
         ) as observer:
             outcome.record_join()
             follow(observer, evaluator, eval_every_seconds)
-        on_finished()
+        on_finished(sum(each.nbytes for each in model.parameters()))
     except OSError as error:
         raise SettingError(f"cannot write evaluations: {error}; check --dir and the disk") from error
     except KeyboardInterrupt:

@@ -50,7 +50,8 @@ class Listener:
             for message in self._transport.receive():
                 if isinstance(message, SyncerHeartbeat) and message.term <= MAX_TERM:
                     self.term = max(self.term, message.term)
-                if isinstance(message, Heartbeat):
+                is_keep_alive = isinstance(message, SyncerHeartbeat) and message.is_busy
+                if isinstance(message, Heartbeat) and not is_keep_alive:
                     self._recent.append((now, message))
             while self._recent and now - self._recent[0][0] > RECENT_SECONDS:
                 self._recent.popleft()

@@ -11,15 +11,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import torch
 from typing_extensions import assert_never
 
-from ..common.config import DEFAULT_KEEP_GB, HEARTBEAT_SECONDS, RunSettings, SyncerConfig
+from ..common.config import DEFAULT_KEEP_GB, RunSettings, SyncerConfig
 from ..common.errors import (
     LOST_STORAGE_ADVICE,
     DilocoError,
@@ -35,10 +34,10 @@ from ..common.process.limits import usable_cores
 from ..common.registry.client import redis_advice
 from ..common.run.evaluation import from_evaluator
 from ..common.run.folder import RunFolder, parse_evaluations
-from ..common.tensors.fragments import Plan
 from ..common.tensors.kernels import load_kernels
 from .data_server import DataServer
 from .final_results import ResultWriter, describe_finished_run, summarize, warn_outliers
+from .keep_alive import KeepAlive
 from .model import spill
 from .model.global_model import GlobalModel, MergeResult
 from .outdated_storage import StoredRun
@@ -72,8 +71,6 @@ SAVED_SECONDS = 0.05
 """Polling interval while the end of the run is waiting for a write."""
 REPLAY_KERNELS_FROM = 10**8
 """Model size, in parameters, from which recovery waits for the compiled kernels to speed up the replay."""
-MIN_STORAGE_BYTES_PER_SECOND = 10**6
-"""If the initial model is written more slowly, the storage counts as hung: heartbeats and the lease then end."""
 HELLO_SECONDS = 0.05
 """Time per loop iteration for joins. Further Hellos are dropped, and their senders repeat them. So a crowd of joiners
 cannot delay heartbeats and deltas, and leaves no backlog."""
@@ -114,6 +111,7 @@ class Syncer:
         """This syncer's term, status and pending actions; None until it has taken over the run."""
         self.core: SyncerCore | None = None
         """The protocol logic that merges deltas and answers learners; None until the run has a model."""
+        self._keep_alive = KeepAlive(config.settings, transport, telemetry.log)
         self.startup = Startup(config, self.checkpoints, transport, self.telemetry, lambda: self._stop_requested)
         self.rerun_error: SettingError | None = None
         """Set if `run` has returned at once, because an earlier hub has finished the run."""
@@ -183,7 +181,8 @@ class Syncer:
     # --- the start ---------------------------------------------------------------------------------------------------
     def _build_core(self, log: Log) -> SyncerCore | None:
         """Recover the stored model, or obtain version 0. Returns None if the syncer must exit before it has either."""
-        restored = self.startup.restore()
+        with self._busy("reading its checkpoint"):
+            restored = self.startup.restore()
         self.config = self.startup.config
         leader = self.leader = Leader(
             self.config, log.term, secrets.randbits(53), time.monotonic(), guard=self.telemetry.guard
@@ -195,7 +194,7 @@ class Syncer:
     def _seed(self, leader: Leader) -> SyncerCore | None:
         """Obtain and store the initial model, and return a core for it, or None if the syncer must exit first."""
         self.startup.refuse_outdated(StoredRun())
-        seeding = Seeding(leader, self._read_init)
+        seeding = Seeding(leader, read_model)
         seeding.update_status(self.clock.now(), time.monotonic())
         self._announce_start(leader, resumed=False, step=0)
         while seeding.model is None and not leader.ended:
@@ -211,12 +210,13 @@ class Syncer:
 
     def _seeding_turn(self, leader: Leader, seeding: Seeding) -> None:
         now, real = self._wait(leader, seeding.idle_seconds(time.monotonic()))
-        had_model = seeding.model is not None
-        if self._stop_requested and not had_model:
+        if self._stop_requested:
             seeding.stop(now, dismisses_learners=self._dismisses_learners)
         for message in self._messages():
-            seeding.receive(message, now, real)
-            if seeding.model is not None and not had_model:
+            # A Hello may cause --init to be read, and the last chunk of an upload causes it to be verified.
+            with self._busy("loading the initial model", seeding.upload_bytes):
+                seeding.receive(message, now, real)
+            if seeding.model is not None:
                 return
             self._flush_output(leader)
         seeding.tick(now, real)
@@ -228,27 +228,18 @@ class Syncer:
         while leader.actions:
             self._output(leader, cast("actions.Output", leader.actions.popleft()))
 
-    def _read_init(
-        self, plan: Plan, path: Path, learners_model: GlobalModel | None
-    ) -> tuple[list[torch.Tensor], bytes]:
+    def _busy(self, work: str, pending_bytes: int = 0) -> AbstractContextManager[None]:
+        """Keep the lease and the learners while work on the whole model blocks the loop. See `KeepAlive.during`."""
         self._lease.busy()
-        return read_model(plan, path, learners_model)
+        return self._keep_alive.during(work, self.checkpoints.log.term, pending_bytes)
 
     def _start_run(self, leader: Leader, seeding: Seeding, model: GlobalModel) -> SyncerCore:
         """Make version 0 durable, and return a core that serves it."""
         config = self.config
-        self._lease.busy()
         needs_copy = config.storage and config.task is not None  # for an evaluator that starts after the first merge
         copy_to = open_storage(config.directory) if needs_copy else None
-        model_bytes = 4 * model.plan.parameters + model.plan.layout.static_bytes
-        with ThreadPoolExecutor(1, "version-zero") as thread:
-            written = thread.submit(self.checkpoints.write_version_zero, model, copy_to)
-            # A learner that is told to wait asks again only after a pause, so a quick write is simply awaited.
-            wait([written], HEARTBEAT_SECONDS)
-            silent_from = time.monotonic() + PATIENCE_SECONDS + model_bytes / MIN_STORAGE_BYTES_PER_SECOND
-            while not (written.done() or leader.ended) and time.monotonic() < silent_from:
-                self._seeding_turn(leader, seeding)
-            written.result()
+        with self._busy("writing the initial model"):
+            self.checkpoints.write_version_zero(model, copy_to)
         RunFolder(config.directory.parent).initial_model.unlink(missing_ok=True)
         leader.actions.event("seeded", source=seeding.source, fragments=model.plan.P, parameters=model.plan.parameters)
         self._flush_output(leader)
@@ -262,12 +253,13 @@ class Syncer:
         settings = self.config.settings
         for warning in restored.warnings:
             telemetry.warn("checkpoint_damaged", message=warning)
-        if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and settings.codec_down == "int4":
-            load_kernels(restored.state.plan.parameters)
-        store = FragmentStore(restored.state, leader.term)
-        wal = WriteAhead()
-        resumed = wal.replay(store, restored.bookkeeping, self._read_log(log, wal))
-        digests = [store.model.version_digest(p)[:16] for p in range(store.model.plan.P)]
+        with self._busy("replaying its log"):
+            if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and settings.codec_down == "int4":
+                load_kernels(restored.state.plan.parameters)
+            store = FragmentStore(restored.state, leader.term)
+            wal = WriteAhead()
+            resumed = wal.replay(store, restored.bookkeeping, self._read_log(log, wal))
+            digests = [store.model.version_digest(p)[:16] for p in range(store.model.plan.P)]
         members = {(name, incarnation) for name, incarnation, *_ in resumed["rounds"]["members"]} if resumed else ()
         self.startup.refuse_outdated(StoredRun(store.model.versions, digests, members))
         self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
@@ -349,7 +341,8 @@ class Syncer:
         real = time.monotonic()
         core = SyncerCore(leader, rounds, store, now, wal=wal, unix_offset=time.time() - real)
         if resumed is not None:
-            core.resume(resumed, now, real)
+            with self._busy("resuming the run", 4 * plan.parameters):  # hashes the model of a finished run
+                core.resume(resumed, now, real)
         self.telemetry.publish_fragments(model, rounds.clock.t)
         if message := self.checkpoints.describe_small_budget(model):
             self.telemetry.warn("no_older_checkpoints", message=message)
@@ -420,8 +413,8 @@ class Syncer:
         """Report the checkpoint writer's events, and finish the run once the final save has been attempted."""
         core.actions.extend(self.writer.events())
         if core.awaits_save and self.writer.settled:
-            self._lease.busy()  # hashes the whole model
-            core.finish(time.monotonic())
+            with self._busy("hashing the final model", 4 * core.store.model.plan.parameters):
+                core.finish(time.monotonic())
 
     # --- actions -----------------------------------------------------------------------------------------------------
     def _carry_out(self, core: SyncerCore) -> None:
@@ -577,7 +570,7 @@ class Syncer:
         return self.writer.healthy
 
     def _announce_exit(self, core: SyncerCore) -> None:
-        """Send a finished run's last heartbeat. The broker replays it to newcomers, who must not wait for this run."""
+        """Send this syncer's last heartbeat. The broker replays it to newcomers, who must not wait for this run."""
         self.transport.send(replace(core.heartbeat(self.clock.now()), state="stopping"), Plane.CONTROL)
 
     def _save_end(self, core: SyncerCore) -> None:
@@ -594,16 +587,18 @@ class Syncer:
             core.rounds.close_accounts()
         core.rounds.close_tape()
         self._carry_out(core)
-        saved = not outage and self._close_writer()
+        with self._busy("writing its last checkpoint"):
+            saved = not outage and self._close_writer()
         self._take_written(core)
         self._carry_out(core)
-        summary = summarize(core, self.transport, telemetry)
-        self._results.start(core.store.model, summary, has_storage=not outage)
-        if error := self._results.take_error():
+        with self._busy("exporting the model", 4 * core.store.model.plan.parameters):
+            summary = summarize(core, self.transport, telemetry)
+            self._results.start(core.store.model, summary, has_storage=not outage)
+            error = self._results.take_error()
+        if error:
             telemetry.warn("export_failed", error=error)
             saved = False
-        if self.finished:
-            self._announce_exit(core)
+        self._announce_exit(core)
         warn_outliers(core, telemetry)
         cause = {"error": str(self._error)} if self._error else {}
         telemetry.event("syncer_stopped", state="finished" if self.finished else "stopped", saved=saved, **cause)

@@ -15,6 +15,7 @@ from ..common.printable import first_names
 from ..common.registry.keys import RedisKeys
 from ..common.run.folder import RunFolder
 from ..common.run.versions import is_outdated
+from .keep_alive import KeepAlive
 from .listener import Listener
 from .outdated_storage import StoredRun, is_served_elsewhere, objecting_learners
 from .status.telemetry import Telemetry
@@ -55,6 +56,7 @@ class Startup:
         self._checkpoints = checkpoints
         self._log = checkpoints.log
         self._listener = Listener(transport, telemetry.log)
+        self._keep_alive = KeepAlive(config.settings, transport, telemetry.log)
         self._telemetry = telemetry
         self._stopped = stopped
         self._watch = LeaseWatch(self._log, config.directory, config.lease_seconds)
@@ -143,7 +145,8 @@ class Startup:
         if not is_restart and self._listener.connected_seconds < min(LISTEN_SECONDS, self.config.listen_seconds):
             return False
         if not is_seeded:
-            self._prepare_init()
+            with self._keep_alive.during("reading --init", self._listener.term):
+                self._prepare_init()
         # Learners and Redis ignore lower terms, including those of an earlier run with the same name.
         known_term = max(self._listener.term, self._telemetry.registry.stored_term())
         last = watch.last
@@ -189,12 +192,14 @@ class Startup:
         """Reload the run's length and time limit from storage, since they may have changed while this syncer waited."""
         config = self.config
         stored = read_setup(self._log.storage)
-        if stored and not stored.open_length and (config.open_length or stored.settings.steps > config.settings.steps):
+        if stored is None:
+            return
+        is_length_outdated = config.open_length or stored.settings.steps != config.settings.steps
+        if is_length_outdated and not stored.open_length:
             folder = RunFolder(config.directory.parent)
             folder.write_setup(folder.setup().with_length(stored.settings))
             self.config = replace(config, settings=config.settings.with_length(stored.settings), open_length=False)
-        if stored:
-            self.config = replace(self.config, max_time=stored.max_time)
+        self.config = replace(self.config, max_time=stored.max_time)
 
     def _is_extended(self) -> bool:
         """Whether --steps was raised beyond the length with which the leader has finished."""

@@ -53,6 +53,8 @@ class BrokerList:
         for downlink in self.downlinks.values():
             downlink.subscribe(heartbeat_topic(run))
         self.term = -1
+        self.busy_at = -math.inf
+        """When a syncer last said that it is reading or writing the model. Timeouts should count from then."""
         self._heard_at = -math.inf
         self._missed = 0
         """Heartbeats received from other brokers since the last one from the leading syncer's broker."""
@@ -67,13 +69,17 @@ class BrokerList:
         zmq.select([downlink.socket for downlink in self.downlinks.values()], [], [], seconds)
 
     def heartbeats(self) -> Iterator[tuple[Address, SyncerHeartbeat]]:
-        """Yield the heartbeats that have arrived, with their brokers."""
+        """Yield the heartbeats that have arrived, with their brokers. Those of a busy syncer only set `busy_at`."""
         for address, downlink in self.downlinks.items():
             downlink.refresh()
             for _ in range(BATCH):
                 if (message := downlink.receive()) is None:
                     break
-                if isinstance(message, SyncerHeartbeat):
+                if not isinstance(message, SyncerHeartbeat):
+                    continue
+                if message.is_busy:
+                    self.busy_at = time.monotonic()
+                else:
                     yield address, message
 
     def leader_heartbeats(self, ignores: Callable[[SyncerHeartbeat], bool] = lambda _: False) -> list[SyncerHeartbeat]:

@@ -392,7 +392,8 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     """
 
     term: int = _f(_term)
-    state: str = _f(_one_of(("waiting", "seeding", "running", "draining", "finished", "stopping")))
+    state: str = _f(_one_of(("waiting", "seeding", "running", "draining", "finished", "stopping", "busy")))
+    """A "busy" syncer is reading or writing the whole model. Such a heartbeat only postpones timeouts."""
     t: int = _f(_count)
     steps: int = _f(_count)
     """T, the run's number of global steps; 0 until the first learner has determined it."""
@@ -457,6 +458,10 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     model_bytes: int = _f(_count, default=0)
     """Payload bytes, summed over all fragments, of a learner's deltas (`delta_bytes`), the syncer's updates
     (`update_bytes`) and the full f32 values (`model_bytes`); 0 until the syncer has the initial model."""
+
+    @property
+    def is_busy(self) -> bool:
+        return self.state == "busy"
 
     def topic(self) -> bytes:
         return heartbeat_topic(self.run)

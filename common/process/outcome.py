@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import wraps
@@ -23,6 +24,10 @@ _OUTPUTS = "outputs"
 """The file in that folder that lists the directories to which the command's Trainer saves."""
 _JOINED = "joined"
 """The file in that folder that exists once a process has joined the run, however its session ends."""
+_PROGRESS = "progress"
+"""The file in that folder that a syncer touches while it makes progress with long work."""
+SYNCER_STOP_SECONDS = 600.0
+"""A stopping syncer is killed after this long without progress."""
 MIN_STOP_SECONDS = 30.0
 EXIT_SECONDS = 5.0
 """A stopping learner gets its notice period and EXIT_SECONDS more, but at least MIN_STOP_SECONDS."""
@@ -80,6 +85,21 @@ def stop_seconds(folder: Path) -> float:
     return MIN_STOP_SECONDS
 
 
+def record_progress() -> None:
+    """Tell the launcher that this process is slow, but not hung."""
+    if folder := os.environ.get(VARIABLE):
+        with suppress(OSError):
+            Path(folder).mkdir(parents=True, exist_ok=True)
+            (Path(folder) / _PROGRESS).touch()
+
+
+def is_making_progress(folder: Path) -> bool:
+    """Return whether `record_progress` was called for `folder` within the last SYNCER_STOP_SECONDS."""
+    with suppress(OSError):
+        return time.time() - (folder / _PROGRESS).stat().st_mtime < SYNCER_STOP_SECONDS
+    return False
+
+
 def records_errors(function: Callable[P, R]) -> Callable[P, R]:
     """Decorator that records each DilocoError that `function` raises."""
 
@@ -97,7 +117,7 @@ def records_errors(function: Callable[P, R]) -> Callable[P, R]:
 def recorded(folder: Path) -> list[Outcome]:
     """Return the outcomes in `folder`, newest first."""
     with suppress(FileNotFoundError):  # a full disk may have prevented the folder's creation
-        files = [path for path in folder.iterdir() if not path.name.startswith((WRITING, _OUTPUTS, _JOINED))]
+        files = [path for path in folder.iterdir() if not path.name.startswith((WRITING, _OUTPUTS, _JOINED, _PROGRESS))]
         files.sort(key=lambda path: path.stat().st_mtime_ns, reverse=True)
         return [Outcome(*json.loads(path.read_bytes())) for path in files]
     return []

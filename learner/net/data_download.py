@@ -51,7 +51,7 @@ def download_data(config: LearnerConfig, run: str, offer: DataOffer) -> memoryvi
                     down.subscribe(heartbeat_topic(run))
                 _exchange(up, down, receiver, run, config.name)
                 silence.check([up, down, brokers.downlinks[brokers.leader]])
-            if time.monotonic() - receiver.progress_at > config.join_timeout_seconds:
+            if time.monotonic() - max(receiver.progress_at, brokers.busy_at) > config.join_timeout_seconds:
                 advice = "check that the hub is still running, or on a very slow link, raise --join-timeout"
                 raise PeerLost(
                     f"the download of the run's data made no progress for {config.join_timeout_seconds:g} s; "

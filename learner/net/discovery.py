@@ -16,6 +16,7 @@ from ...common.net.brokers import BrokerList, contexts_for
 from ...common.net.messages import SyncerHeartbeat
 from ...common.net.sockets import Address, check_sockets
 from ...common.redaction import KeySource, is_invitation
+from ..state.connection_report import BUSY_SYNCER
 
 log = get_logger("learner")
 
@@ -77,17 +78,17 @@ def _listen(
                 until = now + SINCE_FIRST_SECONDS
             if heartbeat.run not in heartbeats or heartbeat.term >= heartbeats[heartbeat.run].term:
                 heartbeats[heartbeat.run] = heartbeat
+        if not heartbeats:
+            until = max(until, brokers.busy_at + timeout_seconds)
         problem = "; ".join(brokers.problems(key))
         if is_invitation(key) and now - start >= REJECTED_SECONDS and (rejection := brokers.rejection(key)):
             raise Refused(rejection)
         if not heartbeats and now - logged_at >= LOG_SECONDS:
             logged_at = now
-            log.info(
-                "waiting",
-                reason=problem or (_hub_advice(brokers) if is_invitation(key) else f"needs a {missing}"),
-                address=address,
-                seconds=round(now - start),
-            )
+            reason = problem or (_hub_advice(brokers) if is_invitation(key) else f"needs a {missing}")
+            if now - brokers.busy_at < LOG_SECONDS:
+                reason = f"needs {BUSY_SYNCER}"
+            log.info("waiting", reason=reason, address=address, seconds=round(now - start))
     if not heartbeats:
         if is_invitation(key) and not brokers.all_refuse:
             silence = f"run {run} did not answer at {address} within {timeout_seconds:g} s"

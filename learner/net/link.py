@@ -19,7 +19,7 @@ from typing import Protocol
 import torch
 import zmq
 
-from ...common.config import HEARTBEAT_SECONDS, LearnerConfig
+from ...common.config import HEARTBEAT_SECONDS, SLOWEST_LOCAL_BYTES_PER_SECOND, LearnerConfig
 from ...common.errors import DilocoError
 from ...common.log import get_logger
 from ...common.net.auth_keys import held_key
@@ -76,7 +76,8 @@ SEND_BATCH = 16
 OVERDUE_SECONDS = HEARTBEAT_SECONDS + 2 * POLL_MS / 1000
 """Time without a heartbeat after which the heartbeat thread sends one."""
 STUCK_SECONDS = 120.0
-"""After the network thread has been blocked for this long, heartbeats stop, so that the learner can be replaced."""
+"""After the network thread has been blocked for this long, plus the time to encode the whole model, heartbeats stop, so
+that the learner can be replaced."""
 
 
 class SessionLink(Protocol):
@@ -210,6 +211,7 @@ class Link:
         connections: list[BrokerConnection] = [*down.values(), *up.values()]
         poller = zmq.Poller()
         silence = SilenceWatch()
+        stuck_seconds = STUCK_SECONDS + 4 * self.me.layout.parameters / SLOWEST_LOCAL_BYTES_PER_SECOND
         for socket in (*(connection.socket for connection in connections), self._waker.socket):
             poller.register(socket, zmq.POLLIN)
         try:
@@ -219,11 +221,11 @@ class Link:
                         poller.poll(BUSY_MS if self.core.busy else POLL_MS)
                         self._waker.clear()
                         self._check_connections(connections, brokers, down[Plane.CONTROL].mismatch)
-                    self._stuck_at = time.monotonic() + STUCK_SECONDS
+                    self._stuck_at = time.monotonic() + stuck_seconds
                     self._receive(down)
                     self._answer_calls()
                     with self._control_lock:
-                        # The syncer is also silent while it stores version 0, whose upload must not be cut.
+                        # A reconnection must not cut the upload of version 0.
                         is_admitted = self.core.public_model is not None
                         if is_admitted and silence.check([*connections, *brokers.downlinks.values()]):
                             log.info("reconnecting", learner=self.me.name, broker=str(address))
@@ -237,6 +239,7 @@ class Link:
     def _switch_broker(self, brokers: BrokerList) -> bool:
         """Set `address` to the broker that the active syncer uses. Return True if that is a different broker."""
         heartbeats = brokers.leader_heartbeats(self.core.ignores)
+        self.core.note_busy_syncer(brokers.busy_at)
         if brokers.leader is None or brokers.leader == self.address:
             return False
         self.address = brokers.leader

@@ -33,6 +33,7 @@ from ...common.net.messages import (
 )
 from ...common.run.versions import is_outdated
 from ...common.tensors.fragments import Fragment, Plan
+from ..state.connection_report import BUSY_SYNCER
 from ..state.identity import Identity
 from ..state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
 from ..state.row_queue import Assignment
@@ -129,6 +130,8 @@ class LearnerCore:
             return
         try:
             match message:
+                case SyncerHeartbeat(is_busy=True):
+                    self.note_busy_syncer(now)
                 case SyncerHeartbeat():
                     self._on_heartbeat(message, plane, now)
                 case _ if self._is_ignoring_syncer:
@@ -150,6 +153,10 @@ class LearnerCore:
             self.reject(error)
         except DilocoError as failure:
             self.mailbox.fail(failure)
+
+    def note_busy_syncer(self, heard_at: float) -> None:
+        """Postpone the join and orphan timeouts, because a syncer was reading or writing the model at that time."""
+        self._contact.note_busy(heard_at)
 
     def _is_for_me(self, message: Welcome | Notice | Receipt) -> bool:
         """Return whether `message` is for this very session, not an earlier namesake, and from the current syncer."""
@@ -578,7 +585,9 @@ class LearnerCore:
 
     def _hellos(self, now: float, *, bulk_connected: bool) -> Iterator[Message]:
         """Yield a due join request, but only once the bulk connection works too, or the download would be lost."""
-        if self._contact.heartbeat is None:
+        if self._contact.is_busy(now):
+            self.mailbox.connection.note_wait(BUSY_SYNCER)
+        elif self._contact.heartbeat is None:
             self.mailbox.connection.note_wait("a heartbeat from the syncer")
         elif not (bulk_connected and self._contact.has_heartbeats_on_both_planes):
             self.mailbox.connection.note_wait("its bulk connections to the broker")

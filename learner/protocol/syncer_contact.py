@@ -32,6 +32,9 @@ class SyncerContact:
         self._me = me
         self._mailbox = mailbox
         self._heartbeat_at = self._ticked_at = self._connected_at = 0.0
+        self._busy_at = -math.inf
+        self._busy_seconds = 0.0
+        """For how long a syncer has been busy since the last regular heartbeat."""
         self._no_heartbeat = Silence()
         self._not_accepted = Silence()
 
@@ -44,6 +47,25 @@ class SyncerContact:
             self.clock_offset = heartbeat.sent_at - now
         self.heartbeat = heartbeat
         self._heartbeat_at = now
+        self._busy_seconds = 0.0
+
+    def note_busy(self, heard_at: float) -> None:
+        """Record a heartbeat of a busy syncer.
+
+        The orphan timeout pauses, but does not restart. Otherwise, a syncer that crashes in each recovery would keep
+        this learner from ever saving its copy of the model.
+        """
+        if heard_at <= self._busy_at:
+            return
+        if self.is_busy(heard_at):
+            self._busy_seconds += heard_at - self._busy_at
+        self._busy_at = heard_at
+        self._mailbox.connection.note_progress(heard_at)
+
+    def is_busy(self, now: float) -> bool:
+        """Return whether the only syncer that is heard is reading or writing the model."""
+        is_recent = now - self._busy_at < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
+        return is_recent and not self.is_live(now)
 
     @property
     def has_heartbeats_on_both_planes(self) -> bool:
@@ -87,7 +109,7 @@ class SyncerContact:
         config = self._config
         heartbeat = self.heartbeat
         silent = self.silent_seconds(now)
-        if heartbeat is None or silent <= config.orphan_timeout_seconds:
+        if heartbeat is None or silent - self._busy_seconds <= config.orphan_timeout_seconds:
             return None
         message = (
             f"{config.name} received no heartbeat from run {heartbeat.run} for {config.orphan_timeout_seconds:g} s"
@@ -114,7 +136,11 @@ class SyncerContact:
         """Warn, at growing intervals, that no heartbeat arrives or that the broker accepts no messages."""
         silent = self.silent_seconds(now)
         if self._no_heartbeat.report_due(silent):
-            log.warning("syncer_silent", learner=self._me.name, seconds=round(silent, 1), message=self._silence(silent))
+            fields = {"learner": self._me.name, "seconds": round(silent, 1)}
+            if self.is_busy(now):
+                log.info("syncer_busy", **fields, message="merging pauses while the syncer reads or writes the model")
+            else:
+                log.warning("syncer_silent", **fields, message=self._silence(silent))
         elif silent < FIRST_SECONDS and self._not_accepted.report_due(now - self._connected_at):
             seconds = now - self._connected_at
             why = self._mailbox.connection.refusal or "is one of its ports blocked?"

@@ -5,6 +5,8 @@ from __future__ import annotations
 from ...common.config import LearnerConfig
 from ...common.errors import PeerLost, Refused
 
+BUSY_SYNCER = "the syncer to finish reading or writing the model"
+
 
 class ConnectionReport:
     """Explains why a learner is waiting. The network thread writes it, and both threads read it.

@@ -124,7 +124,7 @@ class SyncerCore:
         self.admission = Admission(leader, store.model.plan, rounds)
         self._deltas = DeltaReceiver(leader, rounds, store)
         self.wal = wal or WriteAhead()
-        self.end_of_run = EndOfRun(config)
+        self.end_of_run = EndOfRun(config, store.payload_bytes["model_bytes"])
         self.time_limit = TimeLimit(config.max_time, unix_offset)
         self._interval = IntervalController()
         self._lacked_broker = False
@@ -209,7 +209,7 @@ class SyncerCore:
 
         This uses notices, because the broker would replay a heartbeat to the learners of a resumed run.
         """
-        if (since := self.end_of_run.dismissed_at) is None:
+        if self.end_of_run.dismissed_at is None:
             return
         # A learner whose upload fills a thin link can seem lost for a few seconds.
         members = () if self.is_finished else self.rounds.members.by_name.values()
@@ -217,7 +217,7 @@ class SyncerCore:
         training = [member.who for member in members if member.state != "left" and member.heard_at >= heard_since]
         for who in (*training, *self.admission.gate.waiting):
             self.leader.ask_to_leave(who)
-        if not training or real - since >= self.config.dismiss_seconds:
+        if not training or self.end_of_run.is_dismissal_overdue(real):
             self.stop(real)
 
     # --- messages ----------------------------------------------------------------------------------------------------
@@ -234,7 +234,7 @@ class SyncerCore:
             if isinstance(message, Identified) and not isinstance(message, Delta):
                 self.status.on_accepted(message.who, message.KIND)
             if isinstance(message, Hello | Fetch | LearnerHeartbeat | Metrics):
-                self.end_of_run.note_activity(real)
+                self.end_of_run.note_activity(real, is_downloading=isinstance(message, Fetch | LearnerHeartbeat))
 
     def _dispatch(self, message: Message, now: float, real: float) -> None:
         match message:
@@ -254,6 +254,9 @@ class SyncerCore:
                 self._end_early(message, now)
             case Delta():
                 self._deltas.receive(message, now)
+                is_leaving = (member := self.rounds.members.get(message.who)) is not None and member.leaving
+                if is_leaving and not message.is_marker:
+                    self.end_of_run.note_last_delta(real)
             case Fetch(what="data"):
                 pass  # the loop serves it
             case Fetch():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...common.config import OUT_OF_TIME, SyncerConfig
+from ...common.config import OUT_OF_TIME, SLOWEST_BYTES_PER_SECOND, SyncerConfig
 from ...common.log import Silence
 from ...common.net.messages import Who
 from ...common.printable import first_names
@@ -37,7 +37,7 @@ class EndOfRun:
     All times are on the real clock, so that a broker outage does not delay the exit.
     """
 
-    def __init__(self, config: SyncerConfig) -> None:
+    def __init__(self, config: SyncerConfig, model_bytes: int) -> None:
         self.model_hash = ""
         """Hash of the final model; '' until the run finishes."""
         self.missing_work = ""
@@ -55,6 +55,12 @@ class EndOfRun:
         self._finished_at = 0.0
         self._heard_at: float | None = None
         """When a peer was last heard after the finish."""
+        self._downloading_at = 0.0
+        """When a peer last lacked the final model."""
+        self._last_delta_at = 0.0
+        """When the latest chunk of a leaving learner's unmerged work arrived."""
+        self._transfer_seconds = model_bytes / SLOWEST_BYTES_PER_SECOND
+        """Transfers postpone a deadline by at most this, so that a peer cannot keep the syncer alive forever."""
 
     def finish(self, model_hash: str, learners: Iterable[Who], real: float, *, is_resumed: bool) -> None:
         """Start serving the saved final model to `learners`. `is_resumed`: learners may be restarting too."""
@@ -85,7 +91,7 @@ class EndOfRun:
         if self.serves_until_stopped or not self._awaited or not self._notices.report_due(seconds):
             return ""
         return (
-            f"the run has finished; the syncer waits up to {self._config.drain_most_seconds - seconds:.0f} s for "
+            f"the run has finished; the syncer waits up to {self._exit_deadline - real:.0f} s for "
             f"{first_names(self.awaited)} to fetch the final model, log any last values and close the session, "
             f"or until they have been silent for {self._config.drain_seconds:.0f} s. Stopping it now keeps the global "
             "model, but a script may not have saved its own files yet"
@@ -96,9 +102,29 @@ class EndOfRun:
         if self._awaited.get(name) == incarnation:
             del self._awaited[name]
 
-    def note_activity(self, real: float) -> None:
+    def note_activity(self, real: float, *, is_downloading: bool = False) -> None:
         """Record that a learner or observer has sent a message, which postpones the exit from a finished run."""
         self._heard_at = real
+        if is_downloading:
+            self._downloading_at = real
+
+    def note_last_delta(self, real: float) -> None:
+        """Record that a leaving learner is still uploading, which postpones the stop that follows a dismissal."""
+        self._last_delta_at = real
+
+    def is_dismissal_overdue(self, real: float) -> bool:
+        """Return whether to stop without the learners that were told to leave, but have not."""
+        if self.dismissed_at is None:
+            return False
+        return real >= self._postponed(self.dismissed_at, self._last_delta_at) + self._config.dismiss_seconds
+
+    @property
+    def _exit_deadline(self) -> float:
+        return self._postponed(self._finished_at, self._downloading_at) + self._config.drain_most_seconds
+
+    def _postponed(self, start: float, transfer_at: float) -> float:
+        """Return the time from which a timeout counts: `start`, or that of a later transfer."""
+        return min(max(start, transfer_at), start + self._transfer_seconds)
 
     def may_exit(self, real: float) -> bool:
         """Return whether the syncer of the finished run should exit now.
@@ -110,7 +136,7 @@ class EndOfRun:
         * One of them downloads until 90 s, and then leaves. The syncer exits at 92 s.
         * One has the model at 1 s, logs an evaluation at 20 s, and leaves. The syncer exits at 22 s.
         * One crashes at 1 s, or has never logged and keeps its session open. The syncer exits at 31 s.
-        * One never stops sending, because its download crawls or its script hangs. The syncer exits at 600 s.
+        * One has the model at 1 s, and its script keeps logging or hangs. The syncer exits at 601 s.
         """
         if self.stop_requested_at is not None:
             return True
@@ -118,7 +144,7 @@ class EndOfRun:
             return False
         quiet_since = self._finished_at if self._heard_at is None else self._heard_at
         is_quiet = real - quiet_since >= self._quiet_seconds()
-        is_overdue = real - self._finished_at >= self._config.drain_most_seconds
+        is_overdue = real >= self._exit_deadline
         return is_quiet or is_overdue
 
     def _quiet_seconds(self) -> float:

@@ -126,6 +126,8 @@ class Leader:
 
         Syncers that start at the same time can take the same term. Their random numbers break the tie.
         """
+        if heartbeat.is_busy:
+            return  # its sender has yet to check that its storage is current
         if heartbeat.syncer == self.heartbeats.number:
             self.status.on_echo(real)
         elif (heartbeat.term, heartbeat.syncer) > (self.term, self.heartbeats.number):

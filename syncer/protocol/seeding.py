@@ -14,7 +14,7 @@ from pathlib import Path
 
 from torch import Tensor
 
-from ...common.config import CHUNK_BYTES
+from ...common.config import CHUNK_BYTES, SLOWEST_LOCAL_BYTES_PER_SECOND
 from ...common.errors import FINISHED_CHECKPOINT, Malformed, SettingError
 from ...common.net.messages import (
     Chunked,
@@ -78,6 +78,9 @@ class SeedAssembly:
         self.heard_at = self.progress_at = now
         """When the uploading learner last sent any message (`heard_at`), and a chunk (`progress_at`)."""
         self.parts = [*(VectorAssembly(f.length * 4) for f in plan.fragments), Assembly(plan.layout.static_bytes)]
+        self.size = sum(part.size for part in self.parts)
+        self.stuck_seconds = STUCK_SECONDS + max(part.size for part in self.parts) // SLOWEST_LOCAL_BYTES_PER_SECOND
+        """How long no chunk may arrive. The learner reads and hashes each part before it sends the first chunk."""
 
     @property
     def missing(self) -> tuple[int, ...]:
@@ -119,7 +122,7 @@ class Candidates:
 class Seeding:
     """Obtains a new run's initial model (version 0) from one of its learners, or from the --init file.
 
-    Once `model` is set, the caller stores it, while it keeps passing messages here, and then builds a `SyncerCore`.
+    Once `model` is set, the caller stores it and builds a `SyncerCore`.
     """
 
     def __init__(self, leader: Leader, read_init: ModelReader) -> None:
@@ -142,6 +145,11 @@ class Seeding:
         self._stuck: set[str] = set()
         """Names of learners that were chosen to send version 0 and stopped sending."""
 
+    @property
+    def upload_bytes(self) -> int:
+        """The size of the model that is being uploaded; 0 if none is."""
+        return self._upload.size if self._upload else 0
+
     def receive(self, message: Message, now: float, real: float) -> None:
         """Handle one message. An invalid message is reported, and has no other effect."""
         try:
@@ -157,11 +165,6 @@ class Seeding:
                 self._leader.ask_to_leave(message.who)
             case _ if self._leader.ended:
                 pass
-            case Hello() if self.model is not None:
-                reason = "the syncer is writing the initial model to its storage"
-                self._leader.welcome(message.who, Reply("wait", reason, countdown=round(1000 * now)))
-            case Seed() if self.model is not None:
-                self._leader.acknowledge(message, ())  # a duplicate
             case Hello():
                 self._hello(message, now)
             case Seed():
@@ -231,7 +234,7 @@ class Seeding:
 
     def _has_lapsed(self, upload: SeedAssembly, now: float) -> bool:
         """Whether to replace the learner that uploads the initial model, because it is silent or sends no chunks."""
-        if now - upload.progress_at >= STUCK_SECONDS and len(self._stuck) < STUCK_NAMES:
+        if now - upload.progress_at >= upload.stuck_seconds and len(self._stuck) < STUCK_NAMES:
             self._stuck.add(upload.who[0])
             return True
         return now - upload.heard_at >= SILENCE_SECONDS
@@ -314,7 +317,7 @@ class Seeding:
 
     @property
     def _phase(self) -> SyncerPhase:
-        return SyncerPhase.SEEDING if self._upload or self.model else SyncerPhase.WAITING
+        return SyncerPhase.SEEDING if self._upload else SyncerPhase.WAITING
 
     def _send_heartbeat(self, phase: SyncerPhase, now: float) -> None:
         heartbeat = self._leader.heartbeats.build(

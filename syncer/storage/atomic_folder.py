@@ -20,6 +20,7 @@ from blake3 import blake3
 from ...common.errors import Malformed, SettingError
 from ...common.run.folder import MANIFEST, STATE, TENSORS
 from .backend import Bytes, Storage
+from .stall import with_progress
 
 if TYPE_CHECKING:  # `diloco status` reads only the JSON, and must not wait for torch
     from torch import Tensor
@@ -52,7 +53,7 @@ def write_folder(
     def hashed(file: str, chunks: Iterable[Bytes]) -> Iterator[Bytes]:
         size = 0
         checksum = blake3()
-        for chunk in chunks:
+        for chunk in with_progress(chunks):
             size += len(chunk)
             checksum.update(chunk)
             yield chunk
@@ -90,7 +91,7 @@ def read_folder(
         key = f"{name}/{manifest['tag']}{file}"
         checksum = blake3()
         with closing(storage.download(key)) as chunks:
-            for chunk in chunks:
+            for chunk in with_progress(chunks):
                 checksum.update(chunk)
                 yield chunk
         if checksum.hexdigest() != manifest["files"][file][1]:

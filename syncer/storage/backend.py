@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import math
 import os
 import re
 import secrets
@@ -15,7 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ...common.config import storage_location
+from ...common.config import SLOWEST_BYTES_PER_SECOND, storage_location
 from ...common.errors import MissingLibrary, PeerLost, SettingError
 from ...common.files import WRITING, sync
 from ...common.log import Repeats, get_logger
@@ -27,8 +28,6 @@ SETTINGS = "settings.json"
 CHUNK_BYTES = 2**20
 TIMEOUT_SECONDS = 10.0
 """How long an object store may be silent before a request fails."""
-SLOWEST_BYTES_PER_SECOND = 2**17
-"""The slowest upload rate to allow for: an upload's timeout is extended by about its size divided by this."""
 PATIENCE_SECONDS = 120.0
 _PART_BYTES = 2**23
 _MOST_PARTS = 9000
@@ -120,12 +119,14 @@ def reported(storage: Storage) -> Iterator[Storage]:
 
 def patiently(operation: Callable[[], T]) -> T:
     """Repeat an idempotent operation while the server is unreachable, for up to PATIENCE_SECONDS."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = math.inf
     pause = 0.5
     while True:
         try:
             return operation()
         except (ConnectionError, TimeoutError) as error:
+            # The time counts from the first failure, since a large upload may have run for much longer.
+            deadline = min(deadline, time.monotonic() + PATIENCE_SECONDS)
             if time.monotonic() >= deadline:
                 raise
             get_logger("syncer").warning("storage_unavailable", message=f"{error}; retrying")

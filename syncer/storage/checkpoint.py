@@ -50,6 +50,7 @@ from .catalog import (
 )
 from .log import Log
 from .retention import evaluation_window, thin
+from .stall import with_progress
 
 RESULTS = "results-"
 STATIC = "static.safetensors"
@@ -336,7 +337,7 @@ class Checkpoints:
         name = self._next_name(RESULTS, older, self.log.position)
         for path in paths:
             with path.open("rb") as file:
-                chunks = iter(partial(file.read, CHUNK_BYTES), b"")
+                chunks = with_progress(iter(partial(file.read, CHUNK_BYTES), b""))
                 self.storage.upload(f"{name}/{path.name}", chunks, path.stat().st_size)
         with _pruning():
             self._delete(older)

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import IO
 
 from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, SettingError, Superseded
+from . import stall
 from .log import Log
 
 KEY = "lease"
@@ -34,8 +35,8 @@ PATIENCE = 6
 """A leader gets this many lease periods to recover from a stalled loop, a lost broker or a storage outage, before its
 lease is allowed to expire.
 """
-BUSY_SECONDS = 3600.0
-"""How long the lease is still renewed while an operation on the whole model, such as recovery, blocks the loop."""
+MAX_SECONDS = 3600.0
+"""The longest lease period that a spare accepts from the storage."""
 RELEASE_SECONDS = 5.0
 
 
@@ -59,7 +60,7 @@ class LeaseRecord:
         """Parse a stored lease. Return None if it is damaged; such a lease expires like any other."""
         try:
             record = LeaseRecord(**json.loads(data))
-            seconds = min(BUSY_SECONDS, max(0.1, record.seconds))
+            seconds = min(MAX_SECONDS, max(0.1, record.seconds))
             term = int(record.term)
             position = int(record.position)
             steps = int(record.steps)
@@ -90,7 +91,7 @@ class Lease:
             holder=process_name(), term=log.term, seconds=seconds, lock=_identity(self._lock), position=log.position
         )
         self._connected_at = time.monotonic()
-        self._renew_until = self._connected_at + BUSY_SECONDS
+        self.busy()  # with the recovery
         self._state = "held"
         self._steps = 0
         self._is_lapsing = False
@@ -104,11 +105,17 @@ class Lease:
             raise self.superseded
         if connected:
             self._connected_at = time.monotonic()
-        self._renew_until = self._connected_at + PATIENCE * self._seconds
+        self._is_busy = False
 
     def busy(self) -> None:
-        """Keep renewing through a long blocking operation, until the next call of `turn`."""
-        self._renew_until = time.monotonic() + BUSY_SECONDS
+        """Keep renewing through a long blocking operation, until it stalls or `turn` is called."""
+        stall.note_progress()
+        self._is_busy = True
+
+    def _has_stalled(self) -> bool:
+        if self._is_busy:
+            return stall.has_stalled()
+        return time.monotonic() - self._connected_at > PATIENCE * self._seconds
 
     def release(self, *, finished: bool = False, steps: int = 0) -> None:
         """Release the lease, so that spares take over at once, or exit if `finished`. On failure, it just expires."""
@@ -131,7 +138,7 @@ class Lease:
         problem = ""
         try:
             self._log.check()
-            if self._state == "held" and time.monotonic() > self._renew_until:
+            if self._state == "held" and self._has_stalled():
                 problem = "this syncer is stalled or has no broker"
             else:
                 renewal = self._record.renewal + 1

@@ -18,6 +18,7 @@ import msgpack
 from blake3 import blake3
 
 from ...common.errors import LogDamaged, Superseded
+from .stall import note_progress
 
 if TYPE_CHECKING:
     from .backend import Storage
@@ -148,6 +149,7 @@ class Log:
             raise self.damaged(after, "is missing")
         for number in range(after + 1, last + 1):
             entry = self._required(number)
+            note_progress(sum(map(len, entry.records)))
             if entry.takeovers != tuple(takeover for takeover in takeovers if takeover[0] <= number):
                 raise self.damaged(number, "was not written by this run's leader")
             if entry.takeovers[-1][0] != number:

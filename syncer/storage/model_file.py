@@ -34,6 +34,7 @@ from ...common.tensors.tensor_chunks import tensor_chunks
 from ..model import spill
 from ..model.global_model import GlobalModel
 from .adapter_folder import WEIGHTS, is_adapter_folder, read_adapter
+from .stall import note_progress, with_progress
 
 
 def save_model(model: GlobalModel, path: Path) -> None:
@@ -70,7 +71,7 @@ def save_model(model: GlobalModel, path: Path) -> None:
     metadata = {"format": "pt", "run": model.settings.run, "tied": json.dumps(tied), **base_metadata(layout)}
     try:
         with replacing(path) as temporary, temporary.open("wb") as file:
-            file.writelines(tensor_chunks(forms, tensor, metadata))
+            file.writelines(with_progress(tensor_chunks(forms, tensor, metadata)))
     except OSError as error:
         raise SettingError(f"cannot write the model to {path}: {error}") from error
 
@@ -137,6 +138,7 @@ def read_model(plan: Plan, path: Path, learners_model: GlobalModel | None = None
                 yield from (_checked(spec, file.get_tensor(sources[spec.name][1]), path) for spec in group)
 
     def vector(part: Fragment) -> Tensor:
+        note_progress(4 * plan.parameters + plan.layout.static_bytes)  # the whole model is verified after the last
         flat = new_vector(part.length).zero_()
         for span, tensor in zip(part.spans, tensors(span.tensor for span in part.spans), strict=True):
             flat[span.offset : span.stop] = rows_of(span, tensor).reshape(-1)
@@ -161,6 +163,7 @@ def _check_base(layout: Layout, members: Mapping[Path, Sequence[tuple[TensorSpec
 
 
 def _differs(spec: TensorSpec, place: Path, name: str) -> bool:
+    note_progress()
     with safe_open(place, framework="pt") as file:  # for each tensor, because mapped pages count as memory
         found = base_digest(file.get_tensor(name))
     is_quantized_since = found.signs and spec.digest and not spec.digest.signs

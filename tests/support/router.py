@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import select
 import socket
 import threading
@@ -19,6 +20,8 @@ class Router:
         self.is_up = threading.Event()
         """While it is clear, no byte passes, and none is lost."""
         self.is_up.set()
+        self.bytes_per_second = math.inf
+        """The rate that all connections and both directions share."""
         self._peers: dict[socket.socket, socket.socket] = {}
         self._sockets = [self._listener]
         self._closed = threading.Event()
@@ -42,10 +45,10 @@ class Router:
                     with suppress(OSError):
                         other.shutdown(socket.SHUT_RDWR)
 
-    @staticmethod
-    def _forward(source: socket.socket, target: socket.socket) -> bool:
+    def _forward(self, source: socket.socket, target: socket.socket) -> bool:
         with suppress(OSError):
             target.sendall(data := source.recv(2**16))
+            self._closed.wait(len(data) / self.bytes_per_second)
             return bool(data)
         return False
 

@@ -13,8 +13,8 @@ from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.durations import format_duration, parse_duration
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.folder import Setup
-from decoupled_diloco.launcher.length import with_new_length
-from decoupled_diloco.launcher.preflight import continued_setup, new_setup, syncer_config
+from decoupled_diloco.launcher.length import with_new_length, with_resumed_length
+from decoupled_diloco.launcher.preflight import new_setup, syncer_config
 
 MODEL = Setup(settings=RunSettings(), task=TaskSettings(model="any"))
 STARTED = replace(MODEL, settings=RunSettings(steps=10, epochs=1.0, shares_epochs=True))
@@ -22,6 +22,17 @@ STARTED = replace(MODEL, settings=RunSettings(steps=10, epochs=1.0, shares_epoch
 
 def length(setup: Setup) -> tuple[int, float]:
     return setup.known_steps, setup.settings.epochs
+
+
+def resumed(setup: Setup, given: dict[str, Any]) -> Setup:
+    return with_resumed_length("it", setup, given, reached_step=lambda: 10)
+
+
+def test_a_syncer_on_a_new_machine_can_shorten_a_stored_run(tmp_path: Path) -> None:
+    given = {"storage": str(tmp_path / "storage"), "own_model": True}
+    syncer_config(given | {"directory": tmp_path / "first", "steps": 2000})
+    assert syncer_config(given | {"directory": tmp_path / "second", "steps": 400}).settings.steps == 400
+    assert syncer_config(given | {"directory": tmp_path / "first"}).settings.steps == 400
 
 
 def test_only_a_model_defaults_to_one_epoch() -> None:
@@ -56,16 +67,16 @@ def test_the_length_can_be_replaced_until_learners_have_started(tmp_path: Path) 
     ("given", "expected"), [({}, (10, 1)), ({"steps": 30}, (30, 3)), ({"epochs": 1.25}, (13, 1.3))]
 )
 def test_either_option_extends_a_run_once(given: dict[str, Any], expected: tuple[int, float]) -> None:
-    extended = continued_setup("it", STARTED, given)
+    extended = resumed(STARTED, given)
     assert length(extended) == expected
-    assert continued_setup("it", extended, given) == extended, "a restarted container repeats its options"
+    assert resumed(extended, given) == extended, "a restarted container repeats its options"
 
 
 def test_epochs_neither_end_a_run_in_the_past_nor_replace_its_steps() -> None:
     with pytest.raises(SettingError, match=r"--epochs 0\.5 would end it at step 5, but it has reached step 10"):
-        continued_setup("it", STARTED, {"epochs": 0.5})
+        resumed(STARTED, {"epochs": 0.5})
     with pytest.raises(SettingError, match="use --steps"):
-        continued_setup("it", MODEL, {"epochs": 2.0})
+        resumed(MODEL, {"epochs": 2.0})
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("90s", 90), ("45m", 2700), ("1h30m", 5400), ("0.5d", 43_200), ("0", 0)])

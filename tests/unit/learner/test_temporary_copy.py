@@ -78,6 +78,16 @@ def test_a_copy_gives_way_when_other_ranks_take_the_room(tmp_path: Path, monkeyp
     assert_equal(copies, tensors)
 
 
+@pytest.mark.parametrize(("ranks", "fits"), [(1, True), (8, False)])
+def test_the_reserve_covers_all_ranks(ranks: int, fits: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    usage = shutil.disk_usage(tmp_path)._replace(free=10 * 4000)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", str(ranks))
+    copies = temporary_copies([torch.ones(1000)])
+    assert maps_a_file_in(tmp_path) == fits
+    assert_equal(copies, [torch.ones(1000)])
+
+
 def test_a_disk_that_fills_up_during_the_write_leaves_the_copy_in_memory(tmp_path: Path) -> None:
     tensors = [torch.randn(10**6), torch.randn(10**6)]
     before = resource.getrlimit(resource.RLIMIT_FSIZE)

@@ -6,14 +6,15 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.common.config import RunSettings, SyncerConfig
+from decoupled_diloco.common.config import SLOWEST_BYTES_PER_SECOND, RunSettings, SyncerConfig
 from decoupled_diloco.syncer.protocol.end_of_run import MAX_AWAITED, EndOfRun
 
 LEARNER = ("a", 1)
+MODEL_BYTES = 5000 * SLOWEST_BYTES_PER_SECOND
 
 
 def finished(*, is_resumed: bool = False) -> EndOfRun:
-    end = EndOfRun(SyncerConfig(settings=RunSettings(), task=None, directory=Path("unused")))
+    end = EndOfRun(SyncerConfig(settings=RunSettings(), task=None, directory=Path("unused")), MODEL_BYTES)
     end.finish("hash", [] if is_resumed else [LEARNER], 0.0, is_resumed=is_resumed)
     return end
 
@@ -57,3 +58,22 @@ def test_a_restarted_learner_is_awaited_in_place_of_its_predecessor() -> None:
 def test_invented_names_cannot_exhaust_memory() -> None:
     end = finished()
     assert sum(end.wait_for((f"n{number}", 1)) for number in range(2 * MAX_AWAITED)) == MAX_AWAITED - 1
+
+
+@pytest.mark.parametrize(("downloads_until", "exits_at"), [(1, 601), (3000, 3600), (9000, 5600)])
+def test_a_download_postpones_the_exit_by_a_time_that_grows_with_the_model(downloads_until: int, exits_at: int) -> None:
+    end = finished()
+    second = 0
+    while not end.may_exit(second):
+        second += 1
+        end.note_activity(second, is_downloading=second <= downloads_until)
+    assert second == exits_at
+
+
+def test_a_dismissal_waits_while_last_deltas_arrive() -> None:
+    end = finished()
+    end.dismissed_at = 10.0
+    assert end.is_dismissal_overdue(40)
+    end.note_last_delta(100)
+    assert not end.is_dismissal_overdue(129)
+    assert end.is_dismissal_overdue(130)

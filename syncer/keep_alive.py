@@ -1,0 +1,79 @@
+"""Tells learners and launchers that the syncer is alive while work on the whole model blocks its loop."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+from ..common.config import HEARTBEAT_SECONDS, RunSettings
+from ..common.log import Silence
+from ..common.net.messages import Plane, SyncerHeartbeat
+from ..common.process import outcome
+from ..common.version import __version__
+from .storage import stall
+from .transport import Transport
+
+QUIET_SECONDS = 5.0
+"""Work that ends within this time is not announced, since no peer gives up that soon."""
+
+
+class KeepAlive:
+    """Sends heartbeats in the state "busy", which only postpone timeouts.
+
+    They say nothing about the model, because a recovering syncer may yet find that its storage is outdated.
+    """
+
+    def __init__(self, settings: RunSettings, transport: Transport, log: Any) -> None:
+        self._transport = transport
+        self._log = log
+        self._heartbeat = SyncerHeartbeat(
+            run=settings.run,
+            state="busy",
+            term=0,
+            syncer=0,
+            t=0,
+            steps=0,
+            step_seconds=0.0,
+            settings=settings.to_map(),
+            package=__version__,
+        )
+
+    @contextmanager
+    def during(self, work: str, term: int, pending_bytes: int = 0) -> Iterator[None]:
+        """Announce the work in the `with` block, unless it stalls. The block must not use the transport's sockets.
+
+        Args:
+            work: What the syncer does, such as "recovering the run".
+            term: The highest known term. The broker replays the last heartbeat, from which a successor learns it.
+            pending_bytes: See `stall.note_progress`.
+        """
+        stall.note_progress(pending_bytes)
+        done = threading.Event()
+        thread = threading.Thread(target=self._announce, args=(work, term, done), name="keep-alive")
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
+
+    def _announce(self, work: str, term: int, done: threading.Event) -> None:
+        began = time.monotonic()
+        notices = Silence()
+        while not done.wait(HEARTBEAT_SECONDS):
+            seconds = time.monotonic() - began
+            has_stalled = stall.has_stalled()
+            if seconds >= QUIET_SECONDS and not has_stalled:
+                self._transport.wait(0.0)  # notices a broker that has restarted
+                self._transport.send(replace(self._heartbeat, term=term, sent_at=seconds), Plane.CONTROL)
+                outcome.record_progress()
+            if notices.report_due(seconds):
+                message = f"the syncer has been {work} for {seconds:.0f} s"
+                if has_stalled:
+                    self._log.warning("syncer_stalled", message=f"{message}, and makes no progress; check its storage")
+                else:
+                    self._log.info("syncer_busy", message=message)
