@@ -39,7 +39,7 @@ OPTIONS = {
     "Training": """--task --data --init --seed --batch-sequences --sequence-length --inner-lr --inner-optimizer
         --layers --width""",
     "Your own script": "--private-data --local --join-options",
-    "Hugging Face models": """--model --revision --lora --lora-alpha --lora-targets --from-scratch --columns
+    "Hugging Face models": """--model --revision --lora --lora-alpha --lora-targets --columns
         --gradient-accumulation --gradient-checkpointing --share-model""",
     "Evaluation": "--evaluator --eval-every --eval-data --eval-device --eval-sequences --hold-out",
     "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap

@@ -91,7 +91,6 @@ SYNCER_ONLY = ("max_lead", "exclude_outliers")
 MODEL_SETTINGS = (
     "model",
     "revision",
-    "from_scratch",
     "lora",
     "lora_alpha",
     "lora_targets",
@@ -502,13 +501,11 @@ class TaskSettings(Settings):
     inner_lr: float = setting(1.5e-3, above=0)
     """Peak learning rate of the inner optimizer (5 times this for the embeddings, head and gains of the byte-level
     model). It warms up over a learner's first 20 steps, but at most a tenth of a run in epochs, and decays to zero at
-    the end. With --model the default is 2e-5, or 2e-4 with --lora, or 3e-4 with --from-scratch."""
+    the end. With --model the default is 2e-5, or 2e-4 with --lora."""
     model: str = ""
     """Causal language model to fine-tune: a name on the Hugging Face Hub, or a folder."""
     revision: str = ""
     """Branch, tag or commit of --model on the Hub. The run pins the commit. Defaults to the model's default branch."""
-    from_scratch: bool = False
-    """Use only the configuration and tokenizer of --model, and start from random weights."""
     lora: int = setting(0, at_least=0, at_most=4096)
     """Rank of a LoRA adapter to train while --model stays frozen. 0 = train all weights."""
     lora_alpha: int = setting(0, at_least=0, at_most=65_536)
@@ -544,8 +541,6 @@ class TaskSettings(Settings):
                 raise SettingError(f"{flag(name)} has no effect with --model; omit one of them")
             if name in ("lora_alpha", "lora_targets") and not self.lora:
                 raise SettingError(f"{flag(name)} needs --lora with the adapter's rank")
-        if self.lora and self.from_scratch:
-            raise SettingError("--lora would freeze the random weights of --from-scratch; omit one of them")
         if not re.fullmatch(r"([0-9a-f]{40})?", self.model_commit):
             raise SettingError("the pinned revision of --model is not a commit hash")
         if not re.fullmatch(r"((text|messages|prompt|completion)=[^,=]+(,|$))*", self.columns):

@@ -46,7 +46,6 @@ services:
       DILOCO_DIRECTORY: /orphans
       DILOCO_THREADS: ${DILOCO_THREADS:-1}
       DILOCO_DEVICE:
-      DILOCO_SAVE_STATE:
       DILOCO_SAVE_MODEL: "false" # each replica would leave a copy in the volume
       DILOCO_LOG_LEVEL:
       DILOCO_ORPHAN_TIMEOUT_SECONDS:
@@ -65,7 +64,7 @@ services:
     deploy:
       replicas: ${DILOCO_LEARNERS:-2}
       resources:
-        limits: {memory: "${DILOCO_LEARNER_MEMORY:-0}", cpus: "${DILOCO_LEARNER_CPUS:-0}"}
+        limits: {memory: "${DILOCO_LEARNER_MEMORY:-0}"}
 
 volumes:
   key: {}

@@ -63,7 +63,6 @@ x-settings: &settings
   DILOCO_INNER_LR:
   DILOCO_MODEL:
   DILOCO_REVISION:
-  DILOCO_FROM_SCRATCH:
   DILOCO_LORA:
   DILOCO_LORA_ALPHA:
   DILOCO_LORA_TARGETS:
@@ -138,7 +137,7 @@ services:
       retries: 10
     deploy:
       resources:
-        limits: {memory: "${DILOCO_REDIS_MEMORY:-256m}", cpus: "${DILOCO_REDIS_CPUS:-0}"}
+        limits: {memory: 256m} # enough for thousands of learners
 
   broker:
     <<: *supervised
@@ -163,7 +162,7 @@ services:
       test: find /tmp/healthy -mmin -0.5 | grep -q . || { diloco doctor --quick && touch /tmp/healthy; }
     deploy:
       resources:
-        limits: {memory: "${DILOCO_BROKER_MEMORY:-2g}", cpus: "${DILOCO_BROKER_CPUS:-0}"}
+        limits: {memory: "${DILOCO_BROKER_MEMORY:-2g}"}
 
   syncer:
     <<: *supervised
@@ -200,7 +199,7 @@ services:
     healthcheck: *needed
     deploy:
       resources:
-        limits: {memory: "${DILOCO_SYNCER_MEMORY:-0}", cpus: "${DILOCO_SYNCER_CPUS:-0}"}
+        limits: {memory: "${DILOCO_SYNCER_MEMORY:-0}"}
 
   learner:
     <<: *supervised
@@ -216,7 +215,6 @@ services:
       DILOCO_DIRECTORY: /results/${DILOCO_RUN:-run}
       DILOCO_THREADS: ${DILOCO_THREADS:-1}
       DILOCO_DEVICE:
-      DILOCO_SAVE_STATE:
       DILOCO_SHARE_MODEL: "true" # with the user's own syncer
       DILOCO_SAVE_MODEL: "false" # the syncer saves it in the same volume
       DILOCO_ORPHAN_TIMEOUT_SECONDS:
@@ -231,7 +229,7 @@ services:
     deploy:
       replicas: ${DILOCO_LEARNERS:-2}
       resources:
-        limits: {memory: "${DILOCO_LEARNER_MEMORY:-0}", cpus: "${DILOCO_LEARNER_CPUS:-0}"}
+        limits: {memory: "${DILOCO_LEARNER_MEMORY:-0}"}
 
   evaluator:
     <<: *supervised
@@ -254,9 +252,6 @@ services:
       broker: {condition: service_healthy}
       syncer: {condition: service_healthy}
     healthcheck: *round-trip
-    deploy:
-      resources:
-        limits: {memory: "${DILOCO_EVALUATOR_MEMORY:-0}", cpus: "${DILOCO_EVALUATOR_CPUS:-0}"}
 
   # Writes its URL with a random token to /tmp/*.url, unless DILOCO_DASHBOARD_TOKEN is set.
   # The port is below those that `diloco up` uses, because a busy port would make `docker compose up` fail.

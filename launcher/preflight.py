@@ -50,7 +50,7 @@ from .run_storage import (
 )
 from .script_options import ScriptOptions
 
-_MODEL_SHAPE = ("task", "layers", "width", "model", "revision", "from_scratch", "lora", "lora_alpha", "lora_targets")
+_MODEL_SHAPE = ("task", "layers", "width", "model", "revision", "lora", "lora_alpha", "lora_targets")
 """The task settings that a checkpoint's tensors depend on."""
 
 
@@ -101,7 +101,7 @@ def _check_task(setup: Setup, config: UpConfig) -> None:
         task.skeleton()
         if warning := next((data.warning for data in used if data.warning), ""):
             echo(f"diloco: {warning}", err=True)
-        model_folder(setup.task, setup.task.model, weights=bool(used) and not setup.task.from_scratch)
+        model_folder(setup.task, setup.task.model, weights=bool(used))
         steps = setup.settings.steps
         learners = max(config.learners, config.wait_for)
         if config.learners and not setup.settings.epochs and (passes := task.passes(steps * learners)):

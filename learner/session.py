@@ -123,7 +123,6 @@ def join(
     merge: Mapping[str, MergeKind] | None = None,
     send_frozen: bool = False,
     share_model: bool = True,
-    base: str | None = None,
     steps: int | None = None,
     epochs: float | None = None,
     steps_per_epoch: float | None = None,
@@ -179,7 +178,6 @@ def join(
             includes them in its model file. Must be the same on all learners.
         share_model: A new run gets its initial weights from its first learner. If False, this learner never uploads
             them, and waits until another learner has.
-        base: The base model's hub name or path, recorded in the model file. Defaults to the model's `name_or_path`.
         steps: The number of optimizer steps that the script would take alone. A run without --steps takes its length
             from its first learner; `session.progress.steps` is the length that applies. See docs/train/run-length.md.
         epochs: The number of epochs in `steps`. Pass it only if the script's length is given in epochs.
@@ -275,7 +273,7 @@ def join(
         raise error if mesh is None else mesh.refuse(error) from None
     address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
     loaded = LoadedWeights(model, entries, in_mesh=mesh is not None)
-    provenance = replace(provenance_of(model, base, loaded.id), start_fraction=start_fraction)
+    provenance = replace(provenance_of(model, loaded.id), start_fraction=start_fraction)
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         address,

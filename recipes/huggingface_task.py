@@ -71,7 +71,7 @@ class HuggingFaceTask(Task):
         if tokenizer.vocab_size > config.vocab_size or len(tokenizer) < LEAST_VOCABULARY * config.vocab_size:
             raise SettingError(
                 f"model {self._name} embeds {config.vocab_size} tokens, but its tokenizer has {len(tokenizer)}; save "
-                "the model's own tokenizer in its folder, or with --from-scratch change vocab_size in config.json"
+                "the model's own tokenizer in its folder"
             )
         return tokenizer
 
@@ -87,10 +87,10 @@ class HuggingFaceTask(Task):
         import torch
 
         settings = self.settings
-        folder = model_folder(settings, self.local.model, weights=not settings.from_scratch)
+        folder = model_folder(settings, self.local.model, weights=True)
         with torch.random.fork_rng(devices=[]), explained(f"cannot train model {self._name}"):
             torch.manual_seed(seed)
-            model = load_model(folder, self._name, dtype, pretrained=not settings.from_scratch)
+            model = load_model(folder, self._name, dtype, pretrained=True)
             model.name_or_path = settings.model  # join() records it, and it would be a path in the cache
             if _sees_ahead(model):
                 raise SettingError(
@@ -138,15 +138,11 @@ class HuggingFaceTask(Task):
         return peft.get_peft_model(model, config)
 
     def optimizer(self, model: nn.Module) -> Optimizer:
-        """Create AdamW for the trainable parameters. Weight decay applies only to matrices, with --from-scratch."""
+        """Create AdamW for the trainable parameters, without weight decay."""
         import torch
 
         trained = [p for p in model.parameters() if p.requires_grad]
-        groups = [
-            {"params": [p for p in trained if p.ndim >= 2], "weight_decay": 0.1 if self.settings.from_scratch else 0.0},
-            {"params": [p for p in trained if p.ndim < 2], "weight_decay": 0.0},
-        ]
-        return torch.optim.AdamW([group for group in groups if group["params"]], betas=(0.9, 0.95), fused=True)
+        return torch.optim.AdamW(trained, betas=(0.9, 0.95), weight_decay=0.0, fused=True)
 
     def hidden_matrices(self, model: nn.Module) -> list[Tensor]:
         """Return the weights of linear layers, including LoRA's, except the input embeddings and the output layer."""
@@ -321,12 +317,12 @@ class HuggingFaceTask(Task):
             return sum(map(float, self._partial_losses(model.eval(), batch, self.settings.batch_sequences)))
 
     def sample(self, model: nn.Module, prompt: str, length: int, seed: int) -> str:
-        """Return `prompt` and up to `length` tokens. A pretrained model with a chat template replies to the prompt."""
+        """Return `prompt` and up to `length` tokens. A model with a chat template replies to the prompt."""
         import torch
 
         tokenizer = self.tokenizer
         generating = cast("Any", model.eval())
-        is_chat = bool(tokenizer.chat_template) and not self.settings.from_scratch
+        is_chat = bool(tokenizer.chat_template)
         chat = Row("--prompt", messages=({"role": "user", "content": prompt},))
         text = render(chat, tokenizer, is_prompt=True) if is_chat else prompt or "\n"
         given = tokenizer.encode(text, add_special_tokens=not is_chat)

@@ -99,7 +99,7 @@ def main(
             owner = config.name if is_named else f"data_{work.data.sha256[:8]}"
             saved.open(directory, f"{heartbeat.run}.{owner}", work, settings.seed)
         # This includes LoRA, because the small frozen tensors are uploaded with the adapter.
-        has_own_weights = bool(local.model) and not work.settings.from_scratch
+        has_own_weights = bool(local.model)
         session = join(
             model,
             optimizers,

@@ -29,10 +29,9 @@ from ..common.errors import DilocoError, MissingLibrary, SettingError, Unavailab
 
 SEQUENCE_LENGTH = 512
 BATCH_SEQUENCES = 4
-# Default peak learning rates with --model: for LoRA, full fine-tuning and --from-scratch.
+# Default peak learning rates with --model: for LoRA and for full fine-tuning.
 LORA_LR = 2e-4
 FULL_LR = 2e-5
-SCRATCH_LR = 3e-4
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*")
 _SMALL_FILES = ["*.json", "*.jinja", "*.txt", "*.model"]
 _LOCAL_ERRORS = (errno.ENOSPC, errno.EIO, errno.ENETUNREACH, errno.EHOSTUNREACH)
@@ -95,9 +94,8 @@ def new_task_settings(given: Mapping[str, Any]) -> TaskSettings:
     folder = fetch(settings.model, settings.revision, trusted=True, weights=False)
     facts = _signature(folder)
     positions = int(float(facts.get("max_position_embeddings", facts.get("n_positions", "0"))))
-    full_lr = SCRATCH_LR if settings.from_scratch else FULL_LR
     defaults = {
-        "inner_lr": LORA_LR if settings.lora else full_lr,
+        "inner_lr": LORA_LR if settings.lora else FULL_LR,
         "sequence_length": positions if 0 < positions < SEQUENCE_LENGTH else SEQUENCE_LENGTH,
         "batch_sequences": BATCH_SEQUENCES,
         "hold_out": given.get("eval_data") is None,
@@ -264,7 +262,7 @@ def _check_weights(name: str, folder: Path) -> None:
         if missing := files - {path.name for path in folder.glob(_WEIGHTS)}:
             raise SettingError(
                 f"model {name} has no safetensors file {min(missing)}, and other formats can run code when they are "
-                "loaded; convert a model that you trust with save_pretrained(), or start a run with --from-scratch"
+                "loaded; convert a model that you trust with save_pretrained()"
             )
 
 

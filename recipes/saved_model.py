@@ -55,7 +55,7 @@ def _write_trained(task: Task, model: nn.Module, layout: Layout, target: Path) -
     elif settings.lora:
         revision = settings.model_commit if name == settings.model else ""
         base = {"base_model_name_or_path": name, "revision": revision or None}
-        write_adapter(layout, model.state_dict(), adapter_config(provenance_of(model, None, "")) | base, target)
+        write_adapter(layout, model.state_dict(), adapter_config(provenance_of(model, "")) | base, target)
         write_tokenizer(task.folder, name, target)
     else:
         write_full_model(model, task.folder, name, target)

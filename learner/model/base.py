@@ -119,7 +119,7 @@ def hash_base(entries: Sequence[TensorEntry]) -> None:
             entry.digest = base_digest(_summary(tensor) if is_wrapper(tensor) else tensor)
 
 
-def provenance_of(model: nn.Module, base: str | None, weights_id: str) -> Provenance:
+def provenance_of(model: nn.Module, weights_id: str) -> Provenance:
     """Return the base model's name and revision and the adapter's configuration, from transformers and peft."""
     named = [module for module in model.modules() if vars(module).get("name_or_path")]
     named.sort(key=lambda module: all(parameter.requires_grad for parameter in module.parameters()))
@@ -131,11 +131,11 @@ def provenance_of(model: nn.Module, base: str | None, weights_id: str) -> Proven
     configs = [config.to_dict() for config in adapters.values()] if isinstance(adapters, dict) else []
     config = json.dumps(configs[0], default=_to_json) if len(configs) == 1 else ""
     return Provenance(
-        base=name if base is None else str(base),
-        base_revision=str(revision or "") if base in (None, name) else "",
+        base=name,
+        base_revision=str(revision or ""),
         adapter_config=config if len(config) <= Provenance.MAX_CONFIG_LENGTH else "",
         weights_id=weights_id,
-        model_config="" if name or base else _model_config(model),
+        model_config="" if name else _model_config(model),
     )
 
 

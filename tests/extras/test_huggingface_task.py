@@ -146,12 +146,19 @@ def variant(folder: Path, place: Path, **changes: Any) -> Path:
     return place
 
 
+def with_model(folder: Path, place: Path, config: Any) -> Path:
+    """A model with random weights and the Llama's tokenizer."""
+    torch.manual_seed(0)
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(variant(folder, place))
+    return place
+
+
 # --- training ---------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("name", "data", "options"),
     [
-        ("gpt2", "text", {"from_scratch": True}),
-        pytest.param("gpt2", "text", {"from_scratch": True, "inner_optimizer": "muon"}, marks=needs_muon),
+        ("gpt2", "text", {}),
+        pytest.param("gpt2", "text", {"inner_optimizer": "muon"}, marks=needs_muon),
         ("llama", "chats.jsonl", {"lora": 4, "lora_targets": "all-linear"}),
         pytest.param(
             "llama",
@@ -230,8 +237,7 @@ def test_the_auxiliary_loss_is_trained_but_not_reported(folder: Path, tmp_path: 
     sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_key_value_heads": 2}
     heads = {"num_attention_heads": 2} if kind == "mixtral" else {"kv_channels": 8}
     config = transformers.AutoConfig.for_model(kind, vocab_size=SIZE, output_router_logits=True, **sizes, **heads)
-    config.save_pretrained(variant(folder, tmp_path))
-    it = task(folder, tmp_path, from_scratch=True)
+    it = task(folder, with_model(folder, tmp_path, config))
     model, batch = it.model(0), next(it.batches(0, "a", 1))
     inputs, targets, _ = batch
     loss, expected = it.loss(model, batch), model(input_ids=inputs, labels=inputs, shift_labels=targets)
@@ -519,9 +525,10 @@ def test_an_unsuitable_model_is_refused(folder: Path, tmp_path: Path, changes: d
 
 
 def test_a_model_that_sees_ahead_is_refused(folder: Path, tmp_path: Path) -> None:
+    sizes: dict[str, Any] = {"vocab_size": SIZE, "hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     with raises_with(SettingError, "bert", "--model", "causal"):
-        task(folder, variant(folder, tmp_path, model_type="bert"), from_scratch=True).model(0)
-    task(folder, variant(folder, tmp_path, model_type="bert", is_decoder=True), from_scratch=True).model(0)
+        task(folder, with_model(folder, tmp_path, transformers.BertConfig(**sizes))).model(0)
+    task(folder, with_model(folder, tmp_path, transformers.BertConfig(**sizes, is_decoder=True))).model(0)
 
 
 def test_the_name_of_a_chat_template_cannot_be_a_path(folder: Path, tmp_path: Path) -> None:
@@ -605,7 +612,7 @@ def test_only_the_users_own_model_gets_the_token_and_the_cache(
 # --- export -----------------------------------------------------------------------------------------------------------
 def finish(made: RunFolder, model: torch.nn.Module) -> str:
     """Save `model` as the result of a run, as the syncer does. Returns the run's path."""
-    plan = plan_for(replace(layout_of(model), provenance=base.provenance_of(model, None, "")), RunSettings())
+    plan = plan_for(replace(layout_of(model), provenance=base.provenance_of(model, "")), RunSettings())
     local = LocalModel(model, plan)
     vectors = [local.vector(fragment) for fragment in plan.fragments]
     save_model(GlobalModel.from_version_zero(plan, RunSettings(), vectors, local.static_bytes()), made.model)
@@ -699,7 +706,7 @@ def test_the_revision_that_a_script_loaded_is_recorded(tmp_path: Path, monkeypat
         auto.from_config(CONFIGS["llama"]).save_pretrained(tmp_path / "models--org--it" / "snapshots" / commit)
     for commit in commits:
         model = auto.from_pretrained("org/it", revision=commit, local_files_only=True, dtype="float32")
-        assert base.provenance_of(peft.get_peft_model(model, peft.LoraConfig()), None, "").base_revision == commit
+        assert base.provenance_of(peft.get_peft_model(model, peft.LoraConfig()), "").base_revision == commit
 
 
 def test_an_export_names_what_it_cannot_write(folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -70,7 +70,8 @@ def test_the_base_is_compared_but_neither_sent_nor_stored(
     run: SyncerRun, events: Events, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first = Adapted()
-    joined(run, first, base="org/base").close()
+    vars(first)["name_or_path"] = "org/base"
+    joined(run, first).close()
     assert sum(run.syncer.transport.traffic().values()) < BASE_BYTES / 4
     run.stop()
     run.start()

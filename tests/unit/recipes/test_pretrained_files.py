@@ -29,7 +29,7 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TaskSettings:
 
 def test_defaults_suit_the_model(settings: TaskSettings) -> None:
     assert (settings.inner_lr, settings.sequence_length) == (2e-5, 64)
-    for option, value, rate in (("lora", 8, 2e-4), ("from_scratch", True, 3e-4), ("inner_lr", 1.5e-3, 1.5e-3)):
+    for option, value, rate in (("lora", 8, 2e-4), ("inner_lr", 1.5e-3, 1.5e-3)):
         assert new_task_settings({"model": "m", option: value}).inner_lr == rate
 
 
@@ -75,7 +75,6 @@ def test_a_different_or_unsafe_copy_is_refused(
         ({"model": "./none"}, ["--model ./none"]),
         ({"model": "m", "width": 64}, ["--width", "--model"]),
         ({"model": "m", "lora_alpha": 8}, ["--lora-alpha", "--lora"]),
-        ({"model": "m", "lora": 8, "from_scratch": True}, ["--lora", "--from-scratch"]),
         ({"model": "m", "columns": "question=prompt"}, ["--columns question=prompt"]),
         ({"model": "m", "model_commit": "../other"}, ["--model", "commit"]),
     ],
