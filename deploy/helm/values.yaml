@@ -19,8 +19,6 @@ hub:
   address: ""
 
 keys:
-  # If false, any client that can reach the broker may join, read the model and change it.
-  enabled: true
   # Without a hub: a Secret with the entry learner.key. With a hub: a Secret from `diloco keys secret`.
   # By default, the chart creates RELEASE-keys (or RELEASE-RUN-keys), which upgrades and `helm uninstall` keep.
   existingSecret: ""
@@ -104,8 +102,6 @@ broker:
   affinity: {}
 
 redis:
-  # An external Redis instead, such as redis://:$(PASSWORD)@HOST:6379/0, with PASSWORD in syncer.env or syncer.envFrom.
-  url: ""
   image: redis:7-alpine
   resources:
     requests: {cpu: 20m, memory: 64Mi}

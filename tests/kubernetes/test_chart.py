@@ -53,7 +53,6 @@ def options(workload: Any) -> dict[str, Any]:
         (",".join(NO_HUB[:2]), "keys.existingSecret"),
         (",".join((*NO_HUB, "settings.steps=5")), "the settings come from the run"),
         ("syncer.spare=true", "ReadWriteMany"),
-        ("keys.enabled=false,broker.service.type=LoadBalancer", "keys.enabled=true"),
         ("learner.gpus=2", "uses one GPU"),
     ],
 )
@@ -107,19 +106,13 @@ def test_a_release_without_a_hub_has_only_learners_and_they_see_only_their_key()
     assert (options(job)["device"], options(job)["notice_seconds"]) == ("cuda", 115)
 
 
-def test_an_object_store_and_an_external_redis_replace_the_claim_and_the_server() -> None:
-    rendered = render("storage.url=s3://bucket/demo", "redis.url=redis://cache:6379/1", "syncer.spare=true")
-    assert not [name for name in rendered if name.endswith(("/storage", "/redis"))]
+def test_an_object_store_replaces_the_claim() -> None:
+    rendered = render("storage.url=s3://bucket/demo", "syncer.spare=true")
+    assert not [name for name in rendered if name.endswith("/storage")]
     syncer = rendered["Deployment/syncer"]
     variables = {each["name"]: each.get("value") for each in pod(syncer)["containers"][0]["env"]}
-    assert (variables["DILOCO_STORAGE"], variables["DILOCO_REDIS"]) == ("s3://bucket/demo", "redis://cache:6379/1")
+    assert variables["DILOCO_STORAGE"] == "s3://bucket/demo"
     assert syncer["spec"]["replicas"] == 2
-
-
-def test_without_keys_nothing_refers_to_a_secret() -> None:
-    rendered = render("keys.enabled=false")
-    assert "secret" not in json.dumps(rendered).lower().replace("imagepullsecrets", "")
-    assert options(rendered["Deployment/broker"])["insecure"]
 
 
 def test_large_numbers_in_a_command_stay_integers() -> None:
@@ -168,6 +161,4 @@ def test_the_dashboard_reads_the_syncer_s_redis_and_leaves_loopback_only_with_a_
     assert "runs.example.org" in options(dashboard)["allow_host"]
     assert variables(dashboard)["DILOCO_DASHBOARD_TOKEN"]["valueFrom"]["secretKeyRef"]["name"] == "mine"
 
-    external = render(values='{redis: {url: "redis://:$(P)@cache"}, syncer: {env: [{name: P, value: x}]}}')
-    assert "P" in variables(external["Deployment/dashboard"])
     assert "Deployment/dashboard" not in render("dashboard.enabled=false")

@@ -82,13 +82,10 @@ secret:
 
 {{/* The environment variables with which a container reaches the run's Redis. */}}
 {{- define "diloco.redisVariables" -}}
-{{- if .Values.keys.enabled -}}
 - name: REDISCLI_AUTH
-  valueFrom: {secretKeyRef: {name: {{ include "diloco.secret" . }}, key: redis-password, optional: true}}
-{{ end -}}
-{{- $login := ternary ":$(REDISCLI_AUTH)@" "" .Values.keys.enabled -}}
+  valueFrom: {secretKeyRef: {name: {{ include "diloco.secret" . }}, key: redis-password}}
 - name: DILOCO_REDIS
-  value: {{ .Values.redis.url | default (printf "redis://%s%s-redis:6379/0" $login .Release.Name) | quote }}
+  value: {{ printf "redis://:$(REDISCLI_AUTH)@%s-redis:6379/0" .Release.Name | quote }}
 {{- end }}
 
 {{/* A string or number as an argument. toString would turn 1000000 into 1e+06. */}}

@@ -37,7 +37,7 @@ spec:
           args:
             - broker
             - --host=0.0.0.0
-            - {{ ternary "--keys=/keys" "--insecure" .Values.keys.enabled }}
+            - --keys=/keys
             {{- if or .Values.metrics.enabled .Values.metrics.podMonitor }}
             - --metrics-address=0.0.0.0:9551
             {{- end }}
@@ -55,7 +55,6 @@ spec:
             exec: {command: [diloco, doctor, --quick]}
             periodSeconds: 30
             timeoutSeconds: 15
-          {{- if .Values.keys.enabled }}
           env: [{name: DILOCO_KEY, value: /keys/grants/observer.key}]
           volumeMounts:
             - {name: keys, mountPath: /keys/broker.key, subPath: broker.key}
@@ -63,5 +62,4 @@ spec:
             - {name: keys, mountPath: /keys/grants}
       volumes:
         - {name: keys, secret: {secretName: {{ include "diloco.secret" . }}}}
-          {{- end }}
 {{- end }}

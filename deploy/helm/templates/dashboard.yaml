@@ -34,15 +34,7 @@ spec:
             {{- end }}
             {{- end }}
           workingDir: /tmp
-          {{- /* The syncer's variables may hold other credentials, so they are passed only if the URL refers to them. */}}
-          {{- $needsVariables := contains "$(" .Values.redis.url }}
-          {{- if $needsVariables }}
-          envFrom: {{ toJson .Values.syncer.envFrom }}
-          {{- end }}
           env:
-            {{- range ternary .Values.syncer.env list $needsVariables }}
-            - {{ toJson . }}
-            {{- end }}
             {{- include "diloco.redisVariables" . | nindent 12 }}
             {{- with $dashboard.tokenSecret }}
             - name: DILOCO_DASHBOARD_TOKEN

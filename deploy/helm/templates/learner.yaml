@@ -46,11 +46,7 @@ template:
         env:
           - name: DILOCO_BROKER
             value: {{ include "diloco.address" . }}
-          {{- if .Values.keys.enabled }}
           - {name: DILOCO_KEY, value: /keys/key}
-          {{- else if .Values.hub.enabled }}
-          - {name: DILOCO_MAY_STOP, value: "1"}
-          {{- end }}
           {{- with .Values.run }}
           - {name: DILOCO_RUN, value: {{ quote . }}}
           {{- end }}
@@ -68,18 +64,14 @@ template:
         volumeMounts:
           - {name: tmp, mountPath: /tmp}
           - {name: shm, mountPath: /dev/shm}
-          {{- if .Values.keys.enabled }}
           - {name: key, mountPath: /keys}
-          {{- end }}
           {{- range $learner.volumeMounts }}
           - {{ toJson . }}
           {{- end }}
     volumes:
       - {name: tmp, emptyDir: {}}
       - {name: shm, emptyDir: {medium: Memory}} # NCCL and data loaders need more than the default 64 MiB
-      {{- if .Values.keys.enabled }}
       - {{- include "diloco.keyVolume" (list . (ternary "owner" "learner" .Values.hub.enabled)) | nindent 8 }}
-      {{- end }}
       {{- range $learner.volumes }}
       - {{ toJson . }}
       {{- end }}

@@ -1,4 +1,4 @@
-{{- if and .Values.hub.enabled (not .Values.redis.url) }}
+{{- if .Values.hub.enabled }}
 apiVersion: v1
 kind: Service
 metadata: {{- include "diloco.metadata" (list . "redis") | nindent 2 }}
@@ -21,12 +21,10 @@ spec:
           {{- include "diloco.container" (list . .Values.redis.image) | nindent 10 }}
           # Redis needs no volume: the syncer rewrites its view of the run every second.
           command: [redis-server, --save, "", --protected-mode, "no"]
-          {{- if .Values.keys.enabled }}
           args: [--requirepass, $(REDISCLI_AUTH)]
           env:
             - name: REDISCLI_AUTH
               valueFrom: {secretKeyRef: {name: {{ include "diloco.secret" . }}, key: redis-password}}
-          {{- end }}
           resources: {{ toJson .Values.redis.resources }}
           readinessProbe:
             tcpSocket: {port: 6379}

@@ -4,7 +4,7 @@ and a Secret that Helm does not own survives upgrades and rollbacks.
 */}}
 {{- if .Values.hub.enabled }}
 {{- $hasKeys := or .Values.keys.existingSecret (lookup "v1" "Secret" .Release.Namespace (include "diloco.secret" .)) }}
-{{- $createsKeys := and .Values.keys.enabled (not $hasKeys) }}
+{{- $createsKeys := not $hasKeys }}
 {{- /* The check cannot see the storage in which --init RUN@STEP looks. The syncer reports those errors. */}}
 {{- $checks := and .Release.IsInstall (not (contains "@" (.Values.settings.init | default ""))) }}
 {{- $name := print .Release.Name "-setup" }}

@@ -66,9 +66,7 @@ spec:
             {{- range $syncer.env }}
             - {{ toJson . }}
             {{- end }}
-            {{- if .Values.keys.enabled }}
             - {name: DILOCO_KEY, value: /keys/key}
-            {{- end }}
             - name: DILOCO_BROKER
               value: {{ include "diloco.address" . }}
             - name: DILOCO_STORAGE
@@ -82,9 +80,7 @@ spec:
           readinessProbe: {{- include "diloco.runProbe" . | nindent 12 }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
-            {{- if .Values.keys.enabled }}
             - {name: key, mountPath: /keys}
-            {{- end }}
             {{- if not .Values.storage.url }}
             - {name: storage, mountPath: /storage}
             {{- end }}
@@ -93,9 +89,7 @@ spec:
             {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        {{- if .Values.keys.enabled }}
         - {{- include "diloco.keyVolume" (list . "syncer") | nindent 10 }}
-        {{- end }}
         {{- if not .Values.storage.url }}
         - {name: storage, persistentVolumeClaim: {claimName: {{ include "diloco.claim" . }}}}
         {{- end }}

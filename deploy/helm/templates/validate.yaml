@@ -9,14 +9,11 @@
 {{- if eq .hub.enabled (not (empty .hub.address)) }}
 {{- fail "to join an existing run, set both hub.enabled=false and hub.address=tcp://HOST:PORT" }}
 {{- end }}
-{{- if and (not .hub.enabled) .keys.enabled (not .keys.existingSecret) }}
+{{- if and (not .hub.enabled) (not .keys.existingSecret) }}
 {{- fail "without a hub, set keys.existingSecret to a Secret that holds the run's learner.key" }}
 {{- end }}
 {{- if and (not .hub.enabled) (omit .settings "data" "model") }}
 {{- fail "without a hub, the settings come from the run; only settings.data and settings.model can be set" }}
-{{- end }}
-{{- if and .hub.enabled (not .keys.enabled) (eq .broker.service.type "LoadBalancer") }}
-{{- fail "without keys, anyone who reaches the load balancer could read and change the model; set keys.enabled=true" }}
 {{- end }}
 {{- if and .storage.url .storage.existingClaim }}
 {{- fail "set either storage.url or storage.existingClaim" }}
@@ -47,7 +44,7 @@
 {{- fail "settings.steps can only be raised; to finish the run early, use `diloco stop`" }}
 {{- end }}
 {{- end }}
-{{- if and .Values.hub.enabled .Values.keys.enabled .Values.learner.replicas }}
+{{- if and .Values.hub.enabled .Values.learner.replicas }}
 {{- $keys := lookup "v1" "Secret" .Release.Namespace (include "diloco.secret" .) | dig "data" dict }}
 {{- if and $keys (not (hasKey $keys "owner.key")) }}
 {{- fail (printf "the Secret %s has no owner.key for the learners; replace it as docs/operate/kubernetes.md describes, or set another run" (include "diloco.secret" .)) }}
