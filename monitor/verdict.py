@@ -26,6 +26,8 @@ NOISE_FACTOR = 2.0
 RECENT_POINTS = 3
 """A rise in the training loss is ignored as noise up to NOISE_FACTOR times the median change between samples. A jump
 that the moving average does not show yet counts once it has lasted for RECENT_POINTS samples."""
+ASSUMED_NOISE = 1.0
+"""With too few samples to measure the noise, a rise in the training loss is ignored up to this multiple of its low."""
 SWING_FACTOR = 1.5
 """A rise in the training loss is also ignored up to this multiple of the rises from which it usually recovers."""
 EARLY_SHARE = 0.1
@@ -174,7 +176,8 @@ def _usual_rise(losses: Sequence[float], means: Sequence[float], levels: Sequenc
     """
     # A Trainer reports a new loss only every few steps, so with slow steps, most samples repeat the previous one.
     changes = [abs(after - before) for before, after in pairwise(losses) if after != before]
-    noise = NOISE_FACTOR * median(changes) if len(changes) > RECENT_POINTS else 0.0
+    is_noise_known = len(changes) > RECENT_POINTS
+    noise = NOISE_FACTOR * median(changes) if is_noise_known else ASSUMED_NOISE * abs(min(losses))
     # A swing is a rise above the lowest mean so far, after which the loss has returned to that low.
     lows = zip(levels, accumulate(means, min), reversed(list(accumulate(reversed(means), min))), strict=True)
     swings = [level - before if after <= before + noise / 2 else 0.0 for level, before, after in lows]

@@ -756,3 +756,13 @@ def test_a_lone_learner_evaluates_at_the_same_steps_as_its_script(run: SyncerRun
 
     alone = evaluated_at(None)
     assert evaluated_at(run.address) == sorted({*alone, 30}), "the final model is always evaluated"
+
+
+def test_a_trainer_restarts_after_the_checkpoint_that_it_names_was_rotated_away(run: SyncerRun) -> None:
+    saving: dict[str, Any] = {"save_strategy": "steps", "save_steps": 2, "save_total_limit": 1}
+    with pytest.raises(InterruptedError):
+        Script("huggingface", run.address, during_step=crash_in_step(8)).train(**saving)
+    assert not Path("out/checkpoint-2").exists()
+    restarted = Script("huggingface", run.address).train(resume="out/checkpoint-2", **saving)
+    assert len(restarted.rates) <= STEPS - 6
+    assert restarted.holds_final_model(run)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 import torch
 from decoupled_diloco.common.tensors.flat_vectors import new_vector
@@ -38,3 +41,24 @@ def test_memory_is_not_used_again_while_anything_made_of_it_exists(derive: objec
     del others
     del derived
     assert new_vector(LENGTH).data_ptr() == address
+
+
+FORK = """
+import os, torch
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
+model = torch.nn.Linear(512, 512)
+plan = balanced_plan(layout_of(model), 1)
+copy = LocalModel(model, plan).vector(plan.fragments[0]).numpy()
+if os.fork():
+    os.wait()
+print(copy.any(), model.weight.detach().numpy().any(), flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can wipe memory on fork")
+def test_a_forked_worker_inherits_the_model_but_not_the_learners_copy() -> None:
+    assert subprocess.check_output([sys.executable, "-c", FORK], text=True) == "False True\nTrue True\n"
