@@ -53,7 +53,7 @@ test-simulations: setup ## test whole runs in virtual time, and the lab
 test-slow: setup ## run the remaining long tests: faults, insiders, meshes, commands and simulations
 	$(BIN)/pytest $(SHARED) -m 'slow and not tools'
 
-# Like test-slow, but only a third of it, which changes with every commit.
+# Like test-slow, but only a sixth of it, which changes with every commit.
 test-slow-part: setup
 	$(BIN)/pytest $(SHARED) -m 'slow and not tools' --part $$((0x$$(git rev-parse HEAD | cut -c1-7)))
 
@@ -97,7 +97,7 @@ $(EXTRAS): $(DONE)
 	@touch $(EXTRAS)
 
 test-extras: $(EXTRAS) ## install the supported training libraries and test the adapters
-	$(BIN)/pytest -m extras tests/extras
+	$(BIN)/pytest -n $(WORKERS) -m extras tests/extras
 
 # Ignores constraints.txt. The dev and test-extras extras are left out, because they would raise the lowest versions.
 OTHER := $(VENV)/other-versions
@@ -115,7 +115,7 @@ test-versions:
 
 # Like test-extras, but one smoke test per library.
 test-extras-smoke: $(EXTRAS)
-	$(BIN)/pytest -m 'extras and smoke' tests/extras
+	$(BIN)/pytest -n 2 -m 'extras and smoke' tests/extras
 
 $(BROWSER_TOOLS): $(DONE)
 	$(BIN)/$(INSTALL) playwright

@@ -22,7 +22,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 if "SIMULATED_GPU" not in os.environ and "TEST_ON_GPU" not in os.environ:  # see `make test-gpu`
     os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the default device would depend on the machine
 
-PARTS = 3
+PARTS = 6
 
 
 class RootIsNotAPackage:

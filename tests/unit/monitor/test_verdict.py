@@ -65,6 +65,11 @@ def test_a_noisy_training_loss_raises_almost_no_false_alarm() -> None:
     assert sum(verdict("training", curve).tone != "ok" for curve in curves) <= 2
 
 
+def test_a_few_training_losses_raise_an_alarm_only_if_they_double() -> None:
+    assert verdict("training", [0.021, 0.017, 0.024], start=305).alert is None
+    assert verdict("training", [0.021, 0.017, 0.06], start=305).has_risen
+
+
 def test_a_run_in_its_warm_up_is_not_judged_yet() -> None:
     assert verdict("evaluator", line(5.545, 5.531), steps_total=100_000).tone == "neutral"
     assert verdict("script", line(2.170, 2.162), steps_total=480, start=392).tone == "neutral"
