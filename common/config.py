@@ -71,9 +71,9 @@ KEEP_GB_BOUNDS = {"at_least": 0, "at_most": 10**6}
 HEARTBEAT_SECONDS = 1.0
 """Interval between the syncer's heartbeats."""
 SLOWEST_BYTES_PER_SECOND = 2**17
+"""The slowest transfer to allow for. A timeout grows by the transfer's size divided by this."""
 SLOWEST_LOCAL_BYTES_PER_SECOND = 10**7
-"""If the progress of work cannot be observed, its timeout grows by its size divided by one of these rates: the first
-for a transfer, and the second for hashing, encoding, or flushing a file."""
+"""The same for hashing, encoding or flushing a file, whose progress cannot be observed."""
 MOMENTUM_ROUNDS = 200
 """Outer momentum triggers a warning in runs with up to this many rounds per fragment. It hardly changed the final loss
 in such runs; longer runs were not measured (docs/method/earlier-results.md)."""

@@ -17,7 +17,7 @@ from typing import Any
 
 from rich.table import Table
 
-from ..common.config import OUT_OF_TIME, SLOWEST_BYTES_PER_SECOND, LearnerConfig, check_bounds
+from ..common.config import OUT_OF_TIME, SLOWEST_LOCAL_BYTES_PER_SECOND, LearnerConfig, check_bounds
 from ..common.errors import DilocoError, PeerLost, SettingError
 from ..common.files import write_text
 from ..common.log import get_logger
@@ -407,7 +407,7 @@ def evaluate_and_report(
     def report(model_bytes: int = 0) -> None:
         seconds = _SUMMARY_SECONDS
         if folder.holds_run:  # the syncer exports the model first
-            seconds += model_bytes // SLOWEST_BYTES_PER_SECOND
+            seconds += model_bytes // SLOWEST_LOCAL_BYTES_PER_SECOND
         deadline = time.monotonic() + seconds
         while not folder.is_finished():
             if time.monotonic() >= deadline:

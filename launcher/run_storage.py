@@ -148,10 +148,15 @@ def reached_step(folder: RunFolder, setup: Setup) -> int:
     """Return the global step from which a stopped run continues. Raises SettingError if it is still served."""
     refuse_if_served(folder, setup)
     with reported(open_storage(setup.storage or folder.path / "global")) as storage:
-        steps = [model.step for model in kept_models(storage)]
+        models = kept_models(storage)
+        steps = [model.step for model in models]
         log = Log(storage)
-        if (last := log.last()) and (records := log.entry(last).records):  # after a crash, the log is further along
-            steps.append(json.loads(bytes(records[0]))["bookkeeping"]["rounds"]["t"])
+        covered = max((model.checkpoint.position for model in models if model.checkpoint), default=0)
+        # After a crash, the log is further along. Its last entries may be takeovers, which have no records.
+        for number in range(log.last(), covered, -1):
+            if records := log.entry(number).records:
+                steps.append(json.loads(bytes(records[0]))["bookkeeping"]["rounds"]["t"])
+                break
     return max(steps, default=setup.settings.start_step)
 
 

@@ -29,7 +29,8 @@ from ..common.errors import (
 )
 from ..common.files import LineTail
 from ..common.log import Repeats
-from ..common.net.messages import Fetch, Hello, Message, Plane
+from ..common.net.messages import Delta, Fetch, Hello, Message, Plane
+from ..common.process import outcome
 from ..common.process.limits import usable_cores
 from ..common.registry.client import redis_advice
 from ..common.run.evaluation import from_evaluator
@@ -54,6 +55,7 @@ from .rounds.types import ClosedRound
 from .startup import Startup
 from .status.telemetry import Telemetry
 from .status.tracker import describe_storage_outage
+from .storage import stall
 from .storage.backend import PATIENCE_SECONDS, open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints, Restored
 from .storage.lease import Lease, process_name
@@ -162,7 +164,7 @@ class Syncer:
                 while not core.leader.ended:
                     self._turn(core)
             if not isinstance(self._error, Superseded):
-                self._lease.busy()
+                self._lease.busy(core.store.payload_bytes["model_bytes"])
                 self._save_end(core)
 
     def stop(self) -> None:
@@ -253,7 +255,7 @@ class Syncer:
         settings = self.config.settings
         for warning in restored.warnings:
             telemetry.warn("checkpoint_damaged", message=warning)
-        with self._busy("replaying its log"):
+        with self._busy("replaying its log", 4 * restored.state.plan.parameters):
             if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and settings.codec_down == "int4":
                 load_kernels(restored.state.plan.parameters)
             store = FragmentStore(restored.state, leader.term)
@@ -343,6 +345,7 @@ class Syncer:
         if resumed is not None:
             with self._busy("resuming the run", 4 * plan.parameters):  # hashes the model of a finished run
                 core.resume(resumed, now, real)
+            core.end_of_run.restart_wait(time.monotonic())
         self.telemetry.publish_fragments(model, rounds.clock.t)
         if message := self.checkpoints.describe_small_budget(model):
             self.telemetry.warn("no_older_checkpoints", message=message)
@@ -359,6 +362,8 @@ class Syncer:
             core.store.retransmissions.loaded(entry, updates)
         for message in self._messages():
             core.receive(message, now, real)
+            if self._stop_requested and isinstance(message, Delta) and not message.is_marker:
+                outcome.record_progress()  # a leaving learner is still uploading
             self._carry_out(core)
         self._take_written(core)
         core.health.bulk_blocked = self.transport.blocked
@@ -415,6 +420,7 @@ class Syncer:
         if core.awaits_save and self.writer.settled:
             with self._busy("hashing the final model", 4 * core.store.model.plan.parameters):
                 core.finish(time.monotonic())
+            core.end_of_run.restart_wait(time.monotonic())
 
     # --- actions -----------------------------------------------------------------------------------------------------
     def _carry_out(self, core: SyncerCore) -> None:
@@ -534,6 +540,8 @@ class Syncer:
             self.telemetry.event("log_recovered", seconds=round(self.clock.now() - core.wal.began_at, 1))
         core.health.storage_problem = problem
         if number is not None:
+            if self._stop_requested:
+                outcome.record_progress()
             merges = core.logged(number, self.clock.now())
             self._carry_out(core)
             for merge in merges:
@@ -554,6 +562,8 @@ class Syncer:
             patience = self.config.stop_seconds if self._stop_requested else PATIENCE_SECONDS
             if core.health.storage_problem and seconds >= patience:
                 return core.health.storage_problem
+            if not stall.has_stalled():
+                outcome.record_progress()
             if seconds >= SLOW_SAVE_SECONDS and warnings.due(time.monotonic()):
                 self.telemetry.warn("checkpoint_slow", seconds=round(seconds))
         return ""
@@ -561,8 +571,7 @@ class Syncer:
     def _close_writer(self) -> bool:
         """Wait for the final checkpoint and return whether it is durable.
 
-        There is no deadline: a slow fsync is indistinguishable from a hung one, and the caller can always kill this
-        process.
+        There is no deadline here. If the write stalls, the lease expires, and a launcher kills this process.
         """
         began = time.monotonic()
         while not self.writer.close(SLOW_SAVE_SECONDS) and self.writer.running:
@@ -576,6 +585,7 @@ class Syncer:
     def _save_end(self, core: SyncerCore) -> None:
         """Write the final checkpoint, the model and the summary. Raises SaveFailed if any of them fails."""
         telemetry = self.telemetry
+        model_bytes = core.store.payload_bytes["model_bytes"]
         outage = self._flush_log(core)
         if not self.finished:  # announce that no call is open, so that leaving learners stop waiting for receipts
             self.transport.send(core.heartbeat(self.clock.now()), Plane.CONTROL)
@@ -587,11 +597,11 @@ class Syncer:
             core.rounds.close_accounts()
         core.rounds.close_tape()
         self._carry_out(core)
-        with self._busy("writing its last checkpoint"):
+        with self._busy("writing its last checkpoint", model_bytes):
             saved = not outage and self._close_writer()
         self._take_written(core)
         self._carry_out(core)
-        with self._busy("exporting the model", 4 * core.store.model.plan.parameters):
+        with self._busy("exporting the model", model_bytes):
             summary = summarize(core, self.transport, telemetry)
             self._results.start(core.store.model, summary, has_storage=not outage)
             error = self._results.take_error()

@@ -478,6 +478,7 @@ class LearnerCore:
             return  # keyframes are still in flight
         if tuple(public.version for public in fragments) != heartbeat.versions:
             return  # the last updates are still in flight
+        self.mailbox.connection.allow_time_for(4 * self.me.layout.parameters)
         own_hash = model.hash()
         if own_hash != heartbeat.model_hash:
             self._mismatches += 1

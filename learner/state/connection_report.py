@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...common.config import LearnerConfig
+from ...common.config import SLOWEST_LOCAL_BYTES_PER_SECOND, LearnerConfig
 from ...common.errors import PeerLost, Refused
 
 BUSY_SYNCER = "the syncer to finish reading or writing the model"
@@ -30,6 +30,10 @@ class ConnectionReport:
 
     def note_progress(self, now: float) -> None:
         self.progress_at = now
+
+    def allow_time_for(self, size: int) -> None:
+        """Extend the join timeout, because the network thread is about to hash `size` bytes."""
+        self.progress_at += size / SLOWEST_LOCAL_BYTES_PER_SECOND
 
     def note_slow_downlink(self, problem: str) -> None:
         self.slow_downlink = problem

@@ -119,7 +119,7 @@ def check_capacity(link: LinkMeasurement, heartbeat: SyncerHeartbeat) -> Check:
     except Malformed as error:
         message = f"this version cannot read the run's {error}; install the syncer's version"
         return Check("capacity", "fail", message, exit_code=Refused.exit_code)
-    if heartbeat.state in ("draining", "finished", "stopping"):
+    if heartbeat.state in ("draining", "finished", "stopping", "busy"):
         return Check("capacity", "skip", f"the run is {heartbeat.state}")
     if not (heartbeat.versions and heartbeat.step_seconds > 1e-9):
         return Check("capacity", "skip", "the run's size and step time are unknown until its first learner trains")

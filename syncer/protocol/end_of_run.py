@@ -71,6 +71,10 @@ class EndOfRun:
         for who in learners:
             self.wait_for(who)
 
+    def restart_wait(self, real: float) -> None:
+        """Count the wait for the learners from now, since hashing a large model in `finish` takes minutes."""
+        self._finished_at = real
+
     def wait_for(self, who: Who) -> bool:
         """Delay the exit until this learner leaves, replacing any earlier process of its name. True if it was added."""
         name, incarnation = who

@@ -91,7 +91,9 @@ class Lease:
             holder=process_name(), term=log.term, seconds=seconds, lock=_identity(self._lock), position=log.position
         )
         self._connected_at = time.monotonic()
-        self.busy()  # with the recovery
+        self._is_busy = True
+        """Whether long work blocks the loop, as the recovery does at first."""
+        stall.note_progress()
         self._state = "held"
         self._steps = 0
         self._is_lapsing = False
@@ -107,9 +109,9 @@ class Lease:
             self._connected_at = time.monotonic()
         self._is_busy = False
 
-    def busy(self) -> None:
+    def busy(self, pending_bytes: int = 0) -> None:
         """Keep renewing through a long blocking operation, until it stalls or `turn` is called."""
-        stall.note_progress()
+        stall.note_progress(pending_bytes)
         self._is_busy = True
 
     def _has_stalled(self) -> bool:

@@ -20,15 +20,16 @@ _deadline = 0.0
 
 
 def note_progress(pending_bytes: int = 0) -> None:
-    """Postpone the deadline, with extra time for `pending_bytes` that are processed next in one blocking call."""
+    """Restart the timeout, with extra time for `pending_bytes` that are processed next in one blocking call."""
     global _deadline  # noqa: PLW0603 see the module's docstring
     allowed_seconds = STALL_SECONDS + pending_bytes / SLOWEST_LOCAL_BYTES_PER_SECOND
-    _deadline = max(_deadline, time.monotonic() + allowed_seconds)
+    _deadline = time.monotonic() + allowed_seconds
 
 
 def with_progress(chunks: Iterable[Chunk]) -> Iterator[Chunk]:
     """Yield the chunks of a file, and count each as progress."""
     size = 0
+    note_progress()
     for chunk in chunks:
         note_progress(len(chunk))
         size += len(chunk)

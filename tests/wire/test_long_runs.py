@@ -90,7 +90,6 @@ def test_learners_outlast_a_slow_recovery(tmp_path: Path, monkeypatch: pytest.Mo
 @pytest.mark.slow
 def test_a_stalled_recovery_loses_its_lease_and_its_learners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stall, "STALL_SECONDS", 3.0)
-    monkeypatch.setattr(stall, "_deadline", 0.0)
     with logged(tmp_path) as events, syncer_run(tmp_path, **SMALL) as run:
         join(torch.nn.Linear(4, 4), None, address=run.address).close()
         with blocked_recovery(run, monkeypatch):
