@@ -333,6 +333,10 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
         create_run(folder.path, setup, storage, is_stored=before is not None)
         setup = replace(setup, storage=folder.setup().storage)
     save_setup(folder, setup, may_extend=changes_length(given), waits=True)
+    if before is not None and before.known_steps not in (0, setup.known_steps):
+        # This may be an accident, such as a spare that was restarted with its old command.
+        change = f"from {before.known_steps} to {setup.known_steps} steps"
+        echo(f"diloco: this command changes the length of run {setup.settings.run} {change}", err=True)
     has_data = given.get("data") or (setup.local or {}).get("data")
     needs_data = setup.task is not None and bool(setup.task.model or has_data)
     return SyncerConfig.of({**given, **vars(setup), "directory": folder.path / "global", "needs_data": needs_data})

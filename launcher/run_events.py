@@ -28,6 +28,8 @@ class RunEvents:
         self.external_learners: set[str] = set()
         """Live learners that were started elsewhere."""
         self.has_final_model = False
+        self.is_syncer_busy = False
+        """Whether the syncer is storing or recovering the model, so that no learner can join yet."""
         self._learners = learners
         self._may_rename = may_rename
         self._syncer = LineTail(folder.log("syncer"))
@@ -57,6 +59,9 @@ class RunEvents:
                     notes.append(f"warning: {event.get('message')}")
                 case "syncer_busy" | "syncer_stalled":
                     notes.append(str(event.get("message")))
+                    self.is_syncer_busy = True
+                case "syncer_started" | "seeded":
+                    self.is_syncer_busy = False
                 case "left" | "lost":
                     self.external_learners.discard(name)
                 case "awaiting_learners" | "run_length" | "data_plan" | "checkpoint_resumed" | "dataset_size_differs":

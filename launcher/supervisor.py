@@ -353,7 +353,7 @@ class Supervisor:
             silence = self._join_notices.setdefault(child.name, Silence(JOIN_NOTICE_SECONDS))
             if child.process is not None and silence.report_due(seconds):
                 notices.append(_NOT_JOINED.format(name=child.name, seconds=seconds))
-        return notices
+        return [] if self._events.is_syncer_busy else notices
 
     # --- end ---------------------------------------------------------------------------------------------------------
     def finish(self, is_interrupted: Callable[[], bool]) -> None:
@@ -386,15 +386,24 @@ class Supervisor:
         killed = self.processes.stop(saving, time.monotonic() + max(limits, default=0.0))
         self.killed_learners = tuple(killed)
         killed += self.processes.stop(others, time.monotonic() + _LEARNERS_STOP_SECONDS)
-        number = DISMISS_SIGNAL if dismiss_external else signal.SIGTERM
-        outcomes = programs.outcomes_folder(self.folder, "syncer")
-        deadline = time.monotonic() + outcome.SYNCER_STOP_SECONDS
-        killed += self.processes.stop(["syncer"], deadline, number, lambda: not outcome.is_making_progress(outcomes))
+        killed += self._stop_syncer(DISMISS_SIGNAL if dismiss_external else signal.SIGTERM)
         killed += self.processes.stop(["broker", "redis"], time.monotonic() + _REST_STOP_SECONDS)
         if killed:
             log.warning("processes_killed", names=killed)
         self.write_run_map()
         self.finished = self._is_summary_final()
+
+    def _stop_syncer(self, number: int) -> list[str]:
+        """Signal the syncer, and show its progress until it exits. Returns its name if it stalled and was killed."""
+        outcomes = programs.outcomes_folder(self.folder, "syncer")
+        deadline = time.monotonic() + outcome.SYNCER_STOP_SECONDS
+
+        def has_stalled() -> bool:
+            if (notes := self._events.update()) and self._events.is_syncer_busy:
+                self._show(notes)
+            return time.monotonic() >= deadline and not outcome.is_making_progress(outcomes)
+
+        return self.processes.stop(["syncer"], 0.0, number, may_kill=has_stalled)
 
     def check_saved(self) -> None:
         """Raise SaveFailed if the stopped syncer did not exit successfully."""

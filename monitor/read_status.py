@@ -68,7 +68,7 @@ RECENT_SHARE = 0.95
 """When no learner is live, the displayed training loss averages only recent losses: those reported at a step of at
 least this fraction of the newest loss's step."""
 
-STALE = "these values are {} old: the syncer is down, cannot reach this Redis, or was restarted without this --redis"
+STALE = "these values are {} old: the syncer is down or still recovering, cannot reach this Redis, or has no --redis"
 HUNG = "these values are {} old: the syncer's process is alive, but hung; check its machine, and restart it"
 NO_REDIS = (
     "the step is that of the last checkpoint, because its syncer was not started by `diloco up`; "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import ExitStack, closing
 
@@ -11,6 +12,7 @@ from ..common.net.auth_keys import held_key, run_of
 from ..common.net.brokers import BrokerList, contexts_for
 from ..common.net.messages import Stop, SyncerHeartbeat
 from ..common.net.sockets import CONTROL_MESSAGES, Address, PublishSocket, check_sockets
+from ..common.process.stdio import echo
 from ..common.redaction import KeySource
 from ..common.run.folder import find_run
 
@@ -58,6 +60,7 @@ def stop_run(address: str, run: str, key: KeySource | None = None, timeout_secon
             uplinks[place] = PublishSocket(context, place.control_in, hwm_messages=CONTROL_MESSAGES, key=held)
             stack.callback(uplinks[place].close, linger=False)
         deadline = time.monotonic() + timeout_seconds
+        has_reported_wait = False
         while time.monotonic() < max(deadline, brokers.busy_at + timeout_seconds):
             brokers.wait(POLL_SECONDS)
             for heartbeat in brokers.leader_heartbeats():
@@ -67,6 +70,9 @@ def stop_run(address: str, run: str, key: KeySource | None = None, timeout_secon
                     raise SettingError(f"run {run} has no model yet, so it cannot finish; stop it with Ctrl-C")
                 if heartbeat.state == "draining":
                     deadline = time.monotonic() + timeout_seconds
+            if math.isfinite(brokers.busy_at) and not has_reported_wait:
+                has_reported_wait = True
+                echo("diloco: waiting for the syncer, which is reading or writing the model", err=True)
             if brokers.leader is not None:
                 uplinks[brokers.leader].refresh()
                 uplinks[brokers.leader].send(request)

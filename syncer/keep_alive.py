@@ -30,6 +30,7 @@ class KeepAlive:
     def __init__(self, settings: RunSettings, transport: Transport, log: Any) -> None:
         self._transport = transport
         self._log = log
+        self._due_at = 0.0
         self._heartbeat = SyncerHeartbeat(
             run=settings.run,
             state="busy",
@@ -61,19 +62,25 @@ class KeepAlive:
             done.set()
             thread.join()
 
+    def send_if_due(self, term: int, seconds: float) -> None:
+        """Announce work that has taken `seconds` so far. A caller that needs the sockets uses this, not `during`."""
+        now = time.monotonic()
+        if seconds < QUIET_SECONDS or now < self._due_at or stall.has_stalled():
+            return
+        self._due_at = now + HEARTBEAT_SECONDS
+        self._transport.wait(0.0)  # notices a broker that has restarted
+        self._transport.send(replace(self._heartbeat, term=term, sent_at=now), Plane.CONTROL)
+        outcome.record_progress()
+
     def _announce(self, work: str, term: int, done: threading.Event) -> None:
         began = time.monotonic()
         notices = Silence()
         while not done.wait(HEARTBEAT_SECONDS):
             seconds = time.monotonic() - began
-            has_stalled = stall.has_stalled()
-            if seconds >= QUIET_SECONDS and not has_stalled:
-                self._transport.wait(0.0)  # notices a broker that has restarted
-                self._transport.send(replace(self._heartbeat, term=term, sent_at=seconds), Plane.CONTROL)
-                outcome.record_progress()
+            self.send_if_due(term, seconds)
             if notices.report_due(seconds):
                 message = f"the syncer has been {work} for {seconds:.0f} s"
-                if has_stalled:
+                if stall.has_stalled():
                     self._log.warning("syncer_stalled", message=f"{message}, and makes no progress; check its storage")
                 else:
                     self._log.info("syncer_busy", message=message)

@@ -55,7 +55,6 @@ from .rounds.types import ClosedRound
 from .startup import Startup
 from .status.telemetry import Telemetry
 from .status.tracker import describe_storage_outage
-from .storage import stall
 from .storage.backend import PATIENCE_SECONDS, open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints, Restored
 from .storage.lease import Lease, process_name
@@ -562,8 +561,7 @@ class Syncer:
             patience = self.config.stop_seconds if self._stop_requested else PATIENCE_SECONDS
             if core.health.storage_problem and seconds >= patience:
                 return core.health.storage_problem
-            if not stall.has_stalled():
-                outcome.record_progress()
+            self._keep_alive.send_if_due(core.leader.term, seconds)
             if seconds >= SLOW_SAVE_SECONDS and warnings.due(time.monotonic()):
                 self.telemetry.warn("checkpoint_slow", seconds=round(seconds))
         return ""
