@@ -94,6 +94,7 @@ def _name_variables(ctx: click.Context, message: str) -> str:
             continue
         flags = "|".join(map(re.escape, (*option.opts, *option.secondary_opts)))
         message, replaced = re.subn(rf"(?<![\w-])(?:{flags})(?![\w-])", variable(name), message)
+        message = message.replace(f"{variable(name)} ({variable(name)})", variable(name))
         value = ctx.params.get(name)
         # A run's name may occur in the message by chance.
         if replaced or names_variable or name == "run" or not isinstance(value, str | Path):

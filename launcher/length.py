@@ -53,7 +53,8 @@ def with_resumed_length(where: str, setup: Setup, given: Mapping[str, Any], reac
         name = "epochs" if "epochs" in given else "steps"
         raise SettingError(
             f"--{name} {given[name]:.13g} would end {where} at step {changed.settings.steps}, but it has reached step "
-            f"{reached} of {setup.settings.steps}; choose a later end, or go back with --init {setup.settings.run}@STEP"
+            f"{reached} of {setup.settings.steps}; choose a later end, or go back in a new run, with --init "
+            f"{setup.settings.run}@STEP (DILOCO_INIT)"
         )
     return changed
 
