@@ -84,6 +84,7 @@ class Script:
     session: Session = field(init=False)
     trainer: Any = None
     stop_run: bool = True
+    share_rows: bool = True
     loader: dict[str, Any] = field(default_factory=dict)
 
     def train(self, *callbacks: Any, resume: str | bool | None = None, **more: Any) -> Script:
@@ -98,7 +99,7 @@ class Script:
         self.net = Net(observe)
         optimizer = torch.optim.AdamW(self.net.parameters(), lr=0.01)
         adapter = huggingface if self.library == "huggingface" else lightning
-        joined: Any = adapter.DilocoCallback(self.address, stop_run=self.stop_run)
+        joined: Any = adapter.DilocoCallback(self.address, stop_run=self.stop_run, share_rows=self.share_rows)
         train = self._with_huggingface if self.library == "huggingface" else self._with_lightning
         train(optimizer, [joined, *callbacks] if self.address else [*callbacks], resume, {"max_steps": STEPS} | more)
         return self
@@ -561,6 +562,7 @@ def test_persistent_workers_of_two_learners_draw_different_numbers(
 
     def batches(address: str | None) -> list[tuple[float, ...]]:
         script = Script("lightning", address, data=Noise(), during_step=lambda script: script.stop_after(1))
+        script.share_rows = False  # learners that divide a stream need the same seed, and skip to different rows
         generator = torch.Generator().manual_seed(0) if seeding == "generator" else None
         script.loader = {"num_workers": 1, "persistent_workers": True, "generator": generator}
         return script.train().batches
