@@ -22,8 +22,7 @@ from ..common.printable import printable
 from ..common.redaction import redact_url
 from .help_sections import SectionedCommand
 
-_SERVICES = ("BROKER", "SYNCER", "LEARNER", "EVALUATOR", "REDIS")
-_LIMITS = [f"{service}_{limit}" for service in _SERVICES for limit in ("CPUS", "MEMORY")]
+_LIMITS = ("BROKER_MEMORY", "LEARNER_MEMORY", "SYNCER_MEMORY")
 _INPUTS = ("TEXT", "KEY_FILE", "COMMAND", "PROJECT", "PACKAGES")
 COMPOSE_ONLY = {ENV_PREFIX + name for name in ("RESULTS", "GPUS", "TORCH_INDEX", *_INPUTS, *_LIMITS)}
 """Variables that only the Compose files use."""
