@@ -191,6 +191,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
             # It may be left over from an earlier job, so only the user's checkpoint can start a run.
             "share_model": not self._has_side_checkpoint,
+            "start_delay": state.stateful_callbacks.get(_STATE_KEY, {}).get("delay", 0.0),
         }
         model = with_outside_parameters(trainer.model, trainer.optimizer, trainer)
         self._steps_per_epoch = steps_per_epoch if options["epochs"] else None
@@ -316,6 +317,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "run": self.session.run,
             "step_offset": self._training.script_step - state.global_step,
             "steps_per_epoch": self._steps_per_epoch,
+            "delay": self.session.progress.delay,
         }
 
     def _continue_numbering(self, state: TrainerState) -> None:

@@ -51,6 +51,8 @@ _COPY_KEY = "diloco_copy"
 """The checkpoint key that records which of the learners of `diloco up` (1, 2, ...) saved the checkpoint."""
 _OFFSET_KEY = "diloco_step_offset"
 """The checkpoint key that records by how many of the script's steps the run was ahead of the learner's own."""
+_DELAY_KEY = "diloco_delay"
+"""The checkpoint key that records the run's `Progress.delay`."""
 _EPOCH_STEPS_KEY = "diloco_steps_per_epoch"
 """The checkpoint key that records the script's optimizer steps in an epoch, or 0 if they are unknown."""
 _RUN_KEY = "diloco_run"
@@ -116,6 +118,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._steps = 0
         self._script_accumulation = 1
         self._step_offset = 0
+        self._delay = 0.0
         self._epoch_steps = 0
         """The script's optimizer steps in an epoch, or 0 if unknown. Until training starts, those of the checkpoint."""
         self._run = ""
@@ -180,6 +183,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         batch_size = getattr(loaders[0], "batch_size", None) or 1
         options["global_batch_size"] = batch_size * trainer.accumulate_grad_batches * trainer.world_size
         can_share = _reads_one_loader(trainer) and can_share_rows(loaders[0])
+        options["start_delay"] = self._delay
         options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
         resumed_step = _own_steps(trainer) + self._step_offset if trainer.global_step else 0
@@ -297,6 +301,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         checkpoint[_COPY_KEY] = copy_number()
         checkpoint[_OFFSET_KEY] = self._step_offset
+        checkpoint[_DELAY_KEY] = self._delay
         checkpoint[_EPOCH_STEPS_KEY] = self._epoch_steps
         checkpoint[_RUN_KEY] = self._run
         if self.session is not None and self._training.active and not self._is_validating:
@@ -313,6 +318,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         if trainer.state.fn == "fit":  # validate() and test() restore no step count
             self._step_offset = checkpoint.get(_OFFSET_KEY, 0)
+            self._delay = checkpoint.get(_DELAY_KEY, 0.0)
             self._epoch_steps = checkpoint.get(_EPOCH_STEPS_KEY, 0)
             batches = checkpoint.get("loops", {}).get("fit_loop", {}).get("epoch_loop.batch_progress", {})
             self._checkpoint_ends_epoch = batches.get("is_last_batch", False)
@@ -404,6 +410,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def _continue_or_stop(self, trainer: Trainer) -> None:
         """Bring the Trainer's limits, and the progress that its checkpoints record, up to date with the run."""
         self._step_offset = self._training.script_step - _own_steps(trainer)
+        self._delay = self._training.session.progress.delay
         if self._training.active:
             self._limits.extend()
             return

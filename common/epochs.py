@@ -78,6 +78,8 @@ class Job(NamedTuple):
     """False if the length of an epoch is unknown, as for a stream. The whole job then counts as one epoch."""
     global_batch_size: int = 0
     """The first learner's `ScriptLength.global_batch_size`."""
+    start_delay: float = 0.0
+    """By how much the schedule lagged `start_fraction` when the checkpoint was saved."""
 
     @classmethod
     def of(cls, length: ScriptLength, compensation: Compensation) -> Job | None:

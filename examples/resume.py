@@ -10,14 +10,14 @@ from torch.nn.functional import mse_loss
 model = new_model()
 optimizer = torch.optim.AdamW(model.parameters())
 file = Path("checkpoint.pt")
-fraction = 0.0
+start = {}
 if file.exists():
     checkpoint = torch.load(file, weights_only=True)
     model.load_state_dict(checkpoint["model"])
     optimizer.load_state_dict(checkpoint["optimizer"])
-    fraction = checkpoint["fraction"]
+    start = checkpoint["start"]
 
-with decoupled_diloco.join(model, optimizer, steps=400, start_fraction=fraction, optional=True) as session:
+with decoupled_diloco.join(model, optimizer, steps=400, optional=True, **start) as session:
     for x, y in batches(session.data_seed):
         for group in optimizer.param_groups:
             group["lr"] = session.learning_rate(lambda done: 3e-3 * (1 - done))
@@ -30,5 +30,6 @@ with decoupled_diloco.join(model, optimizer, steps=400, start_fraction=fraction,
         if session.should_checkpoint() and session.is_main_learner:
             with session.global_weights():
                 state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
-                torch.save(state | {"fraction": session.progress.fraction}, file.with_suffix(".tmp"))
+                state["start"] = {"start_fraction": session.progress.fraction, "start_delay": session.progress.delay}
+                torch.save(state, file.with_suffix(".tmp"))
             file.with_suffix(".tmp").replace(file)

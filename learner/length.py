@@ -99,6 +99,13 @@ def checked_fraction(start_fraction: object) -> float:
     return float(start_fraction)
 
 
+def checked_delay(start_delay: object) -> float:
+    """Return the `start_delay` of join() as a float. Raises SettingError if it is out of range."""
+    if not (isinstance(start_delay, Real) and 0 <= float(start_delay) <= 1):
+        raise SettingError(f"start_delay must be from 0 to 1, not {start_delay!r}; pass a saved session.progress.delay")
+    return float(start_delay)
+
+
 def announce_length(
     learner: str,
     length: ScriptLength,

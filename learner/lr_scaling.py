@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..common.epochs import FREE_DIVISOR
 from .state.timing import Progress
 
 PEAK_SAMPLES = 100
@@ -20,11 +19,8 @@ def schedule_fraction(progress: Progress, peak: float) -> float:
     """Return the point of the script's schedule that applies now, given the fraction at which its warm-up ends.
 
     Example: with half of the steps and a peak at 0.1, the result is 0.1 until 0.55 of the run, and 0.5 at 0.75.
-
-    A run that starts from a checkpoint holds the checkpoint's rate instead, because the peak would undo its decay.
     """
-    delay = (min(progress.learners, FREE_DIVISOR) - 1) * (1 - progress.fraction)
-    return min(progress.fraction, max(peak, progress.start_fraction, progress.fraction - delay))
+    return min(progress.fraction, max(peak, progress.fraction - progress.delay))
 
 
 def find_peak(schedule: Callable[[float], float]) -> float:

@@ -56,7 +56,7 @@ from .checks.site_buffers import SiteBufferCheck
 from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, moments_of
 from .exchange import ModelExchange
-from .length import announce_length, checked_fraction, script_length, shares_rows
+from .length import announce_length, checked_delay, checked_fraction, script_length, shares_rows
 from .local_state import LocalState
 from .lr_scaling import find_peak, schedule_fraction
 from .mesh.join import Mesh
@@ -127,6 +127,7 @@ def join(
     epochs: float | None = None,
     steps_per_epoch: float | None = None,
     start_fraction: float = 0.0,
+    start_delay: float = 0.0,
     accumulation_steps: int = 1,
     share_steps: bool = False,
     global_batch_size: int | None = None,
@@ -186,6 +187,8 @@ def join(
         start_fraction: If `model` was loaded from a checkpoint of this job: the part of the training that it has
             completed, from 0 to 1, such as the saved `session.progress.fraction`. A new run that takes this learner's
             weights trains only the rest, and refuses a value of 1. A run that has a model keeps its own progress.
+        start_delay: If a run saved that checkpoint: the saved `session.progress.delay`. The learning rate then
+            continues from that run's, which may be above the script's schedule.
         accumulation_steps: The number of micro-batches in each optimizer step when the script runs alone. Pass it only
             if the loop takes that number from Session.accumulation_steps(), so that learners can divide them.
         share_steps: If True, `steps` is treated like a Trainer's `max_steps`: as work that the learners share, so that
@@ -265,6 +268,7 @@ def join(
             global_batch_size=global_batch_size,
         )
         start_fraction = checked_fraction(start_fraction)
+        start_delay = checked_delay(start_delay)
         patterns = local_patterns(local)
         all_entries = inventory(model, optimizer, masters, merge, patterns)
         entries = with_base(model, all_entries, send_frozen=send_frozen)
@@ -273,7 +277,7 @@ def join(
         raise error if mesh is None else mesh.refuse(error) from None
     address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
     loaded = LoadedWeights(model, entries, in_mesh=mesh is not None)
-    provenance = replace(provenance_of(model, loaded.id), start_fraction=start_fraction)
+    provenance = replace(provenance_of(model, loaded.id), start_fraction=start_fraction, start_delay=start_delay)
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         address,

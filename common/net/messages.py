@@ -265,7 +265,17 @@ _range = _range_of(_count)
 _position = _whole(0, MAX_POSITION)
 _shards = _whole(1, MAX_SHARDS)
 _job = _record(
-    Job, _count, _real(math.ulp(0), math.inf), _whole(1), _whole(1), _whole(1), _flag, _real(0, 1), _flag, _count
+    Job,
+    _count,
+    _real(math.ulp(0), math.inf),
+    _whole(1),
+    _whole(1),
+    _whole(1),
+    _flag,
+    _real(0, 1),
+    _flag,
+    _count,
+    _real(0, 1),
 )
 _shard_report = _record(
     ShardReport,
@@ -487,6 +497,7 @@ class Hello(Identified, kind="hello"):
     adapter_config: str = _f(_text(Provenance.MAX_CONFIG_LENGTH), default="")
     weights_id: str = _f(_digest, default="")
     start_fraction: float = _f(_real(0, 1), default=0.0)
+    start_delay: float = _f(_real(0, 1), default=0.0)
     model_config: str = _f(_text(Provenance.MAX_MODEL_CONFIG_LENGTH), default="")
     local: str = _f(_text(Provenance.MAX_SUMMARY_LENGTH), default="")
     labels: str = _f(_text(Provenance.MAX_SUMMARY_LENGTH), default="")

@@ -117,6 +117,8 @@ class Provenance:
     """Identifies the checkpoint from which the trainable weights were loaded."""
     start_fraction: float = 0.0
     """The part of the script's training that this checkpoint has completed, from 0 to 1."""
+    start_delay: float = 0.0
+    """The `Progress.delay` of the run that saved this checkpoint."""
     model_config: str = ""
     """The configuration, as JSON, of a transformers model that has no `base` to take it from."""
     local: str = ""

@@ -247,7 +247,9 @@ class RowQueue:
             uncounted = size_of(ranges) - size_of(self._untrained())
             steps = min(job.steps_in(state.done + int(speedup * uncounted / state.epoch_factor)), job.steps - 1)
             self._estimate = max(self._estimate, announced.exact, steps * announced.steps / job.steps)
-            return Progress(self._estimate, announced.steps, self._learners, announced.due, job.start_fraction)
+            return Progress(
+                self._estimate, announced.steps, self._learners, announced.due, job.start_fraction, job.start_delay
+            )
 
     @property
     def _batch(self) -> float:

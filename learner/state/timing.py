@@ -9,6 +9,7 @@ from operator import lt
 from typing import NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, OUT_OF_TIME, SILENT_HEARTBEATS
+from ...common.epochs import FREE_DIVISOR
 from ...common.net.messages import SyncerHeartbeat, TimeBudget
 from ...common.numerics import Ema
 
@@ -41,6 +42,8 @@ class Progress:
     """With --max-time: the global step that the run would have to be at to take all of its steps in time."""
     start_fraction: float = 0.0
     """If the learners share epochs: the `fraction` of the script's checkpoint from which the run has started."""
+    start_delay: float = 0.0
+    """The `delay` of that checkpoint."""
     tokens: int = 0
     """The tokens that all learners have trained on in this run, as of the syncer's latest heartbeat."""
 
@@ -53,6 +56,14 @@ class Progress:
     def fraction(self) -> float:
         """The completed fraction of the run, from 0 to 1: of its steps, or of its --max-time if that is more."""
         return min(1.0, max(self.exact, self.due) / self.steps) if self.steps else 0.0
+
+    @property
+    def delay(self) -> float:
+        """By how much the learning rate's decay lags `fraction`, because the learners divide the steps; from 0 to 1."""
+        usual = (min(self.learners, FREE_DIVISOR) - 1) * (1 - self.fraction)
+        # A run that starts from a checkpoint never goes back beyond its rate, which would undo its decay.
+        earliest = max(0.0, self.start_fraction - self.start_delay)
+        return max(0.0, min(usual, self.fraction - earliest))
 
 
 class BudgetClock:

@@ -298,9 +298,10 @@ class SyncerCore:
         declared = length.steps if job is None else job.global_steps(count, compensation)
         self._fix_length(declared, shares_epochs=job is not None)
         # It is stored with version 0, so it matches the weights even if their learner has left.
-        start_fraction = self.store.model.plan.layout.provenance.start_fraction
+        provenance = self.store.model.plan.layout.provenance
+        start_fraction = provenance.start_fraction
         if job is not None and self.settings.shares_epochs:
-            job = job._replace(start_fraction=start_fraction)
+            job = job._replace(start_fraction=start_fraction, start_delay=provenance.start_delay)
             self.rounds.share_epochs(self.steps, count, job, site=site_of(hellos[0]))
             message = job.describe(count, compensation)
         else:

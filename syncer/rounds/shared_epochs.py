@@ -336,7 +336,11 @@ class SharedEpochs:
         steps = math.ceil(old.steps * factor)
         start_fraction = min(1.0, old.start_fraction / factor)
         self.job = old._replace(
-            epochs=old.epochs * total / old.total, total=total, steps=steps, start_fraction=start_fraction
+            epochs=old.epochs * total / old.total,
+            total=total,
+            steps=steps,
+            start_fraction=start_fraction,
+            start_delay=min(1.0, old.start_delay / factor),
         )
         change = round((total - old.total) * self._epoch_factor)
         remaining = self._remaining + change

@@ -25,6 +25,7 @@ from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.process import outcome
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.learner.session import Session
+from decoupled_diloco.learner.state.timing import Progress
 from facts import raises_with
 from logged import logged
 from manual_syncer import ManualSyncer
@@ -414,6 +415,19 @@ def test_a_checkpoint_records_the_run_s_progress(run: SyncerRun, tmp_path: Path,
         with pytest.raises(Refused, match="end of its job"):
             train_and_save(Script(library, longer.address), resume=True)
         assert len(train_and_save(Script(library, longer.address), resume=True, max_steps=70).rates) == 10
+
+
+@both
+def test_a_checkpoint_passes_its_delay_to_a_new_run(run: SyncerRun, tmp_path: Path, library: str) -> None:
+    with (
+        syncer_run(tmp_path / "first", steps=STEPS, fragments=2, overlap=1) as first,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setattr(Progress, "delay", 0.25)  # as with several learners
+        with pytest.raises(InterruptedError):
+            train_and_save(Script(library, first.address, during_step=crash_in_step(46)))
+    train_and_save(Script(library, run.address), resume=True)
+    assert run.store.model.plan.layout.provenance.start_delay == 0.25
 
 
 @both

@@ -38,17 +38,27 @@ def test_many_learners_hold_the_checkpoint_s_rate_instead_of_the_peak() -> None:
     assert points == pytest.approx([0.75, 0.75, 0.8, 1])
 
 
+@pytest.mark.parametrize("first_start", [0.0, 0.6])
+@pytest.mark.parametrize("saved_at", [65, 75, 90])
+def test_a_run_continues_the_schedule_of_the_run_that_saved_its_checkpoint(first_start: float, saved_at: int) -> None:
+    first = [Progress(step, 100, 4, start_fraction=first_start) for step in range(saved_at, 101)]
+    for before in first:
+        after = Progress(before.step, 100, 4, start_fraction=first[0].fraction, start_delay=first[0].delay)
+        assert schedule_fraction(after, 0.1) == pytest.approx(schedule_fraction(before, 0.1))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("length", [{}, {"epochs": 1, "dataset_size": 400}])
 def test_the_start_survives_a_restart_and_a_later_checkpoint_is_reported(tmp_path: Path, length: Any) -> None:
     with logged(tmp_path) as events, syncer_run(tmp_path, open_length=True, fragments=2, overlap=1) as run:
-        with joined(run.address, 0.5, name="a", **length) as session:
+        with joined(run.address, 0.5, name="a", start_delay=0.25, **length) as session:
             assert session.progress.fraction == 0.5
         run.stop()
         run.start(open_length=True)
         with joined(run.address, 0.9, name="b", **length) as session:
             assert session.progress.step == session.settings.start_step == 50
             assert session.progress.start_fraction == (0.5 if length else 0)
+            assert session.progress.start_delay == (0.25 if length else 0)
         wait_for(lambda: events("checkpoint_ahead"), "the syncer warns")
         assert [each["learner"] for each in events("checkpoint_ahead")] == ["b"]
 

@@ -49,7 +49,7 @@ def test_every_setting_of_a_run_reaches_the_syncer() -> None:
 def test_the_stop_grace_period_exceeds_the_notice() -> None:
     hours = [int(h) for file in FILES for h in re.findall(r"stop_grace_period: (\d+)h", file.read_text("utf-8"))]
     longest_notice = next(each.metadata["at_most"] for each in fields(LearnerConfig) if each.name == "notice_seconds")
-    assert len(hours) == 2
+    assert len(hours) == 3
     assert 3600 * min(hours) > longest_notice + EXIT_SECONDS
 
 
