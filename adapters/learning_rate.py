@@ -74,7 +74,7 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
             # A time limit would compress an endless schedule into the run, and replay a billion steps of it.
             step = scheduler_step(progress.exact / steps if steps == ENDLESS_STEPS else progress.fraction)
             scheduled = options_after(step)
-            if progress.learners > 1:
+            if progress.delay:
                 table, peak = table_and_peak()
                 if progress.fraction > peak:
                     scheduled = table[round(schedule_fraction(progress, peak) * SAMPLES)]

@@ -713,7 +713,7 @@ class Session:
         progress = self.progress
         self._recorder.scales_lr |= progress.learners > 1
         self._sharing.rate_set_at = self.local_steps
-        peak = find_peak(schedule) if progress.learners > 1 else 0.0
+        peak = find_peak(schedule) if progress.delay else 0.0
         return schedule(schedule_fraction(progress, peak)) * self.ramp
 
     @property

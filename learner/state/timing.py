@@ -60,7 +60,12 @@ class Progress:
     @property
     def delay(self) -> float:
         """By how much the learning rate's decay lags `fraction`, because the learners divide the steps; from 0 to 1."""
-        usual = (min(self.learners, FREE_DIVISOR) - 1) * (1 - self.fraction)
+        if self.fraction == 1 or self.start_fraction == 1:
+            return 0.0
+        # The delay shrinks to 0 at the end. A checkpoint's stays in force, even if fewer learners continue from it.
+        own_slope = min(self.learners, FREE_DIVISOR) - 1
+        inherited_slope = self.start_delay / (1 - self.start_fraction)
+        usual = max(own_slope, inherited_slope) * (1 - self.fraction)
         # A run that starts from a checkpoint never goes back beyond its rate, which would undo its decay.
         earliest = max(0.0, self.start_fraction - self.start_delay)
         return max(0.0, min(usual, self.fraction - earliest))

@@ -38,12 +38,14 @@ def test_many_learners_hold_the_checkpoint_s_rate_instead_of_the_peak() -> None:
     assert points == pytest.approx([0.75, 0.75, 0.8, 1])
 
 
-@pytest.mark.parametrize("first_start", [0.0, 0.6])
+@pytest.mark.parametrize(("first_start", "learners"), [(0.0, 4), (0.0, 1), (0.6, 4)])
 @pytest.mark.parametrize("saved_at", [65, 75, 90])
-def test_a_run_continues_the_schedule_of_the_run_that_saved_its_checkpoint(first_start: float, saved_at: int) -> None:
+def test_a_run_continues_the_schedule_of_the_run_that_saved_its_checkpoint(
+    first_start: float, learners: int, saved_at: int
+) -> None:
     first = [Progress(step, 100, 4, start_fraction=first_start) for step in range(saved_at, 101)]
     for before in first:
-        after = Progress(before.step, 100, 4, start_fraction=first[0].fraction, start_delay=first[0].delay)
+        after = Progress(before.step, 100, learners, start_fraction=first[0].fraction, start_delay=first[0].delay)
         assert schedule_fraction(after, 0.1) == pytest.approx(schedule_fraction(before, 0.1))
 
 
