@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...common.config import OUT_OF_TIME, SLOWEST_BYTES_PER_SECOND, SyncerConfig
+from ...common.config import OUT_OF_TIME, SLOWEST_BYTES_PER_SECOND, SLOWEST_LOCAL_BYTES_PER_SECOND, SyncerConfig
 from ...common.log import Silence
 from ...common.net.messages import Who
 from ...common.printable import first_names
@@ -59,6 +59,8 @@ class EndOfRun:
         """When a peer last lacked the final model."""
         self._last_delta_at = 0.0
         """When the latest chunk of a leaving learner's unmerged work arrived."""
+        self._load_seconds = model_bytes // SLOWEST_LOCAL_BYTES_PER_SECOND
+        """The time that a restarted learner may need to load its model, before it sends anything."""
         self._transfer_seconds = model_bytes / SLOWEST_BYTES_PER_SECOND
         """Transfers postpone a deadline by at most this, so that a peer cannot keep the syncer alive forever."""
 
@@ -153,7 +155,9 @@ class EndOfRun:
 
     def _quiet_seconds(self) -> float:
         awaits_first_peer = self._is_resumed and self._heard_at is None
-        if self._awaited or awaits_first_peer:
+        if awaits_first_peer:
+            return self._config.drain_seconds + self._load_seconds
+        if self._awaited:
             return self._config.drain_seconds
         linger = RETURN_LINGER_SECONDS if self._is_resumed else LINGER_SECONDS
         return min(linger, self._config.drain_seconds)

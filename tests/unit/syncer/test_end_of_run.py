@@ -42,7 +42,7 @@ def test_the_syncer_exits_after_a_quiet_period(
 
 
 def test_a_restarted_syncer_gives_its_learners_time_to_start() -> None:
-    assert exit_time(finished(is_resumed=True), []) == 30
+    assert exit_time(finished(is_resumed=True), []) == 30 + 65, "they load a model of 655 MB"
     assert exit_time(finished(is_resumed=True), [5]) == 15
 
 
