@@ -187,8 +187,8 @@ def join(
         start_fraction: If `model` was loaded from a checkpoint of this job: the part of the training that it has
             completed, from 0 to 1, such as the saved `session.progress.fraction`. A new run that takes this learner's
             weights trains only the rest, and refuses a value of 1. A run that has a model keeps its own progress.
-        start_delay: If a run saved that checkpoint: the saved `session.progress.delay`. The learning rate then
-            continues from that run's, which may be above the script's schedule.
+        start_delay: If a run saved that checkpoint: the saved `session.progress.delay`. If the new run also shares
+            the job, its learning rate then continues from that run's, which may be above the script's schedule.
         accumulation_steps: The number of micro-batches in each optimizer step when the script runs alone. Pass it only
             if the loop takes that number from Session.accumulation_steps(), so that learners can divide them.
         share_steps: If True, `steps` is treated like a Trainer's `max_steps`: as work that the learners share, so that

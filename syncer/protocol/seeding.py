@@ -198,7 +198,7 @@ class Seeding:
         if hello.role == "observer" or not hello.bulk_connected:
             return Reply("wait", "the run has no version 0 yet")
         if self._config.init is not None:  # its weights replace those of any checkpoint
-            hello = replace(hello, start_fraction=0.0)
+            hello = replace(hello, start_fraction=0.0, start_delay=0.0)
         if hello.share_model and hello.start_fraction == 1:
             return Reply("refused", FINISHED_CHECKPOINT)
         self._candidates.note_arrival(hello.name, now)
