@@ -176,8 +176,10 @@ def _usual_rise(losses: Sequence[float], means: Sequence[float], levels: Sequenc
     """
     # A Trainer reports a new loss only every few steps, so with slow steps, most samples repeat the previous one.
     changes = [abs(after - before) for before, after in pairwise(losses) if after != before]
-    is_noise_known = len(changes) > RECENT_POINTS
-    noise = NOISE_FACTOR * median(changes) if is_noise_known else ASSUMED_NOISE * abs(min(losses))
+    noise = NOISE_FACTOR * median(changes) if len(changes) > RECENT_POINTS else 0.0
+    has_few_samples = len(losses) <= RECENT_POINTS + 1
+    if has_few_samples:
+        noise = ASSUMED_NOISE * abs(min(losses))
     # A swing is a rise above the lowest mean so far, after which the loss has returned to that low.
     lows = zip(levels, accumulate(means, min), reversed(list(accumulate(reversed(means), min))), strict=True)
     swings = [level - before if after <= before + noise / 2 else 0.0 for level, before, after in lows]
