@@ -27,6 +27,8 @@ from waiting import wait_for
 TASK = TaskSettings(layers=1, width=32, sequence_length=32, batch_sequences=4)
 START_SECONDS = 120.0
 RUN = "it"
+QUEUE_MIB = 32
+"""Under a flood, every delta waits behind a full queue. A busy machine needs over 10 s to drain the default one."""
 
 
 class KeyedRun:
@@ -70,7 +72,7 @@ class KeyedRun:
         self.processes[name] = self._stack.enter_context(process)
 
     def start_broker(self) -> None:
-        arguments = ["--port", str(self.address.port), "--keys", str(self.keys)]
+        arguments = ["--port", str(self.address.port), "--keys", str(self.keys), "--queue-mib", str(QUEUE_MIB)]
         self._add("broker", Process(self.place / "broker", "broker", *arguments, around=self._around))
 
     # --- what a test sees --------------------------------------------------------------------------------------------

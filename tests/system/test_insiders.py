@@ -27,7 +27,7 @@ from decoupled_diloco.common.net.messages import (
     prefix,
 )
 from decoupled_diloco.common.net.sockets import SubscribeSocket
-from keyed import RUN, START_SECONDS, Insider, KeyedRun
+from keyed import QUEUE_MIB, RUN, START_SECONDS, Insider, KeyedRun
 from run import resident_mib
 from typing_extensions import Self
 from waiting import wait_for
@@ -297,7 +297,7 @@ def test_while_one_key_holder_floods_the_others_train_on(run: KeyedRun, mallory:
         run.wait_for_merges(2, "under the flood still")
     run.wait_for_merges(2, "after it")
     now = run.memory_mib()
-    assert now["broker"] - before["broker"] < 2.5 * 256 + 64, "more than its queues hold"
+    assert now["broker"] - before["broker"] < 4 * QUEUE_MIB + 128, "more than its queues hold"
     assert now["syncer"] - before["syncer"] < 2.5 * 256 + 64
 
 
