@@ -28,7 +28,8 @@ SERVICES = {"keys", "redis", "broker", "syncer", "learner", "evaluator", "dashbo
 
 @pytest.fixture(scope="module")
 def project(images: None) -> Iterator[Project]:
-    with Project(steps=FOR_EVER, exit_when_idle_seconds="0", broker_memory="256m") as project:
+    # Rounds are eight steps apart, so that few are open at once even on a busy machine.
+    with Project(steps=FOR_EVER, sync_every="48", exit_when_idle_seconds="0", broker_memory="256m") as project:
         project.up()
         yield project
 
