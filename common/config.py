@@ -649,7 +649,7 @@ class SyncerConfig(Settings):
     stop_seconds: float = 4.0
     """Seconds to wait for open rounds when stopping."""
     dismiss_seconds: float = 30.0
-    """Seconds to wait for learners that were told to leave, counted from the latest chunk of their last deltas."""
+    """Seconds to wait for dismissed learners to leave, counted from the latest chunk of their last deltas."""
     drain_seconds: float = 30.0
     """Seconds without a message from any learner after which the syncer of a finished run exits, even if some learners
     have not left. The exit code is still 0."""

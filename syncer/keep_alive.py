@@ -31,6 +31,7 @@ class KeepAlive:
         self._transport = transport
         self._log = log
         self._due_at = 0.0
+        self._had_stalled = False
         self._heartbeat = SyncerHeartbeat(
             run=settings.run,
             state="busy",
@@ -62,10 +63,20 @@ class KeepAlive:
             done.set()
             thread.join()
 
-    def send_if_due(self, term: int, seconds: float) -> None:
+    def announce_if_due(self, work: str, term: int, seconds: float, notices: Silence) -> None:
         """Announce work that has taken `seconds` so far. A caller that needs the sockets uses this, not `during`."""
+        has_stalled = stall.has_stalled()
+        is_new_stall = has_stalled and not self._had_stalled  # logged at once, since a spare is about to take over
+        self._had_stalled = has_stalled
+        if notices.report_due(seconds) or is_new_stall:
+            message = f"the syncer has been {work} for {seconds:.0f} s"
+            if has_stalled:
+                self._log.warning("syncer_stalled", message=f"{message}, and makes no progress; check its storage")
+            else:
+                self._log.info("syncer_busy", message=message)
+
         now = time.monotonic()
-        if seconds < QUIET_SECONDS or now < self._due_at or stall.has_stalled():
+        if seconds < QUIET_SECONDS or now < self._due_at or has_stalled:
             return
         self._due_at = now + HEARTBEAT_SECONDS
         self._transport.wait(0.0)  # notices a broker that has restarted
@@ -76,11 +87,4 @@ class KeepAlive:
         began = time.monotonic()
         notices = Silence()
         while not done.wait(HEARTBEAT_SECONDS):
-            seconds = time.monotonic() - began
-            self.send_if_due(term, seconds)
-            if notices.report_due(seconds):
-                message = f"the syncer has been {work} for {seconds:.0f} s"
-                if stall.has_stalled():
-                    self._log.warning("syncer_stalled", message=f"{message}, and makes no progress; check its storage")
-                else:
-                    self._log.info("syncer_busy", message=message)
+            self.announce_if_due(work, term, time.monotonic() - began, notices)

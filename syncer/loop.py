@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
-from contextlib import AbstractContextManager, closing, suppress
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
@@ -28,8 +28,8 @@ from ..common.errors import (
     Superseded,
 )
 from ..common.files import LineTail
-from ..common.log import Repeats
-from ..common.net.messages import Delta, Fetch, Hello, Message, Plane
+from ..common.log import Repeats, Silence
+from ..common.net.messages import Delta, Fetch, Hello, Message, Plane, Seed
 from ..common.process import outcome
 from ..common.process.limits import usable_cores
 from ..common.registry.client import redis_advice
@@ -215,7 +215,8 @@ class Syncer:
             seeding.stop(now, dismisses_learners=self._dismisses_learners)
         for message in self._messages():
             # A Hello may cause --init to be read, and the last chunk of an upload causes it to be verified.
-            with self._busy("loading the initial model", seeding.upload_bytes):
+            may_block = isinstance(message, Hello | Seed)
+            with self._busy("loading the initial model", seeding.upload_bytes) if may_block else nullcontext():
                 seeding.receive(message, now, real)
             if seeding.model is not None:
                 return
@@ -280,6 +281,9 @@ class Syncer:
         self.telemetry.event("already_finished", message=message)
         if self._results_are_saved or config.serve_finished:  # this hub has seen the run end, or the user insists
             core.end_of_run.serves_until_stopped = self._results_are_saved
+            if self.startup.follows_clean_finish:
+                # This syncer was started only to serve a script, which may prepare its data before it joins.
+                core.end_of_run.first_peer_seconds = config.drain_most_seconds
         elif self.startup.follows_clean_finish and not config.keep_serving:
             self.rerun_error = SettingError(message)
         else:
@@ -342,7 +346,7 @@ class Syncer:
         real = time.monotonic()
         core = SyncerCore(leader, rounds, store, now, wal=wal, unix_offset=time.time() - real)
         if resumed is not None:
-            with self._busy("resuming the run", 4 * plan.parameters):  # hashes the model of a finished run
+            with self._busy("resuming the run", store.payload_bytes["model_bytes"]):  # hashes a finished run's model
                 core.resume(resumed, now, real)
             core.end_of_run.restart_wait(time.monotonic())
         self.telemetry.publish_fragments(model, rounds.clock.t)
@@ -361,8 +365,9 @@ class Syncer:
             core.store.retransmissions.loaded(entry, updates)
         for message in self._messages():
             core.receive(message, now, real)
-            if self._stop_requested and isinstance(message, Delta) and not message.is_marker:
-                outcome.record_progress()  # a leaving learner is still uploading
+            is_upload = isinstance(message, Delta) and not message.is_marker
+            if is_upload and self._stop_requested:
+                outcome.record_progress()
             self._carry_out(core)
         self._take_written(core)
         core.health.bulk_blocked = self.transport.blocked
@@ -417,7 +422,7 @@ class Syncer:
         """Report the checkpoint writer's events, and finish the run once the final save has been attempted."""
         core.actions.extend(self.writer.events())
         if core.awaits_save and self.writer.settled:
-            with self._busy("hashing the final model", 4 * core.store.model.plan.parameters):
+            with self._busy("hashing the final model", core.store.payload_bytes["model_bytes"]):
                 core.finish(time.monotonic())
             core.end_of_run.restart_wait(time.monotonic())
 
@@ -554,16 +559,14 @@ class Syncer:
         not been published.
         """
         self._take_merged(core)
-        warnings = Repeats(SLOW_SAVE_SECONDS)
+        notices = Silence(SLOW_SAVE_SECONDS)
         while core.wal.is_writing:
             self._take_logged(core, SAVED_SECONDS)
             seconds = self.clock.now() - core.wal.began_at
             patience = self.config.stop_seconds if self._stop_requested else PATIENCE_SECONDS
             if core.health.storage_problem and seconds >= patience:
                 return core.health.storage_problem
-            self._keep_alive.send_if_due(core.leader.term, seconds)
-            if seconds >= SLOW_SAVE_SECONDS and warnings.due(time.monotonic()):
-                self.telemetry.warn("checkpoint_slow", seconds=round(seconds))
+            self._keep_alive.announce_if_due("writing its log", core.leader.term, seconds, notices)
         return ""
 
     def _close_writer(self) -> bool:

@@ -47,6 +47,8 @@ class EndOfRun:
         """When the learners were first asked to leave. The stop follows once they have."""
         self.serves_until_stopped = False
         """Nothing waits for this syncer's exit, so it serves a finished run until it is stopped. Set by the caller."""
+        self.first_peer_seconds = config.drain_seconds
+        """How long a syncer that starts on a finished run waits for its first peer, plus the time to load the model."""
         self._config = config
         self._awaited: dict[str, int] = {}
         """Name -> incarnation of the learners that have not left the finished run."""
@@ -74,7 +76,7 @@ class EndOfRun:
             self.wait_for(who)
 
     def restart_wait(self, real: float) -> None:
-        """Count the wait for the learners from now, since hashing a large model in `finish` takes minutes."""
+        """Count the wait for the learners from now. Hashing a large model, or starting a script, takes minutes."""
         self._finished_at = real
 
     def wait_for(self, who: Who) -> bool:
@@ -110,6 +112,8 @@ class EndOfRun:
 
     def note_activity(self, real: float, *, is_downloading: bool = False) -> None:
         """Record that a learner or observer has sent a message, which postpones the exit from a finished run."""
+        if self._awaits_first_peer:
+            self.restart_wait(real)
         self._heard_at = real
         if is_downloading:
             self._downloading_at = real
@@ -119,7 +123,7 @@ class EndOfRun:
         self._last_delta_at = real
 
     def is_dismissal_overdue(self, real: float) -> bool:
-        """Return whether to stop without the learners that were told to leave, but have not."""
+        """Return whether to stop without the dismissed learners that have not left yet."""
         if self.dismissed_at is None:
             return False
         return real >= self._postponed(self.dismissed_at, self._last_delta_at) + self._config.dismiss_seconds
@@ -148,15 +152,18 @@ class EndOfRun:
             return True
         if self.serves_until_stopped:
             return False
+        if self._awaits_first_peer:
+            return real - self._finished_at >= self.first_peer_seconds + self._load_seconds
         quiet_since = self._finished_at if self._heard_at is None else self._heard_at
         is_quiet = real - quiet_since >= self._quiet_seconds()
         is_overdue = real >= self._exit_deadline
         return is_quiet or is_overdue
 
+    @property
+    def _awaits_first_peer(self) -> bool:
+        return self._is_resumed and self._heard_at is None
+
     def _quiet_seconds(self) -> float:
-        awaits_first_peer = self._is_resumed and self._heard_at is None
-        if awaits_first_peer:
-            return self._config.drain_seconds + self._load_seconds
         if self._awaited:
             return self._config.drain_seconds
         linger = RETURN_LINGER_SECONDS if self._is_resumed else LINGER_SECONDS

@@ -123,6 +123,7 @@ def test_early_stopping_ends_the_run_and_a_second_up_is_refused(place: Path) -> 
         assert [project.result(name) for name in ("model.safetensors", "summary.json")] == results
 
         project.environment["DILOCO_SERVE_FINISHED"] = "true"
+        project.environment["DILOCO_COMMAND"] = "sh -c 'sleep 35; exec python train.py'"  # longer than drain_seconds
         assert set(re.findall(r"weights=\S+", project.compose("up", "--no-build").stdout)) == {first}
 
 

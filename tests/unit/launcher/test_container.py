@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -111,6 +112,17 @@ def test_a_remote_learner_that_has_trained_is_retried_after_a_reboot(
     (tmp_path / "starts").unlink()
     script = "is_first and sys.exit(8); outcome.record_join(); outcome.record(outcome.FINISHED)"
     assert supervise(tmp_path, script)[:2] == (0, 2)
+
+
+def test_recorded_progress_postpones_a_kill_until_it_is_stale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(outcome.VARIABLE, str(tmp_path))
+    assert not outcome.is_making_progress(tmp_path)
+    outcome.record_progress()
+    assert outcome.is_making_progress(tmp_path)
+    (marker,) = tmp_path.iterdir()
+    stale = marker.stat().st_mtime - outcome.SYNCER_STOP_SECONDS - 1
+    os.utime(marker, (stale, stale))
+    assert not outcome.is_making_progress(tmp_path)
 
 
 @pytest.mark.parametrize(("notices", "seconds"), [([], 30), ([1], 30), ([120, 25], 125)])

@@ -46,6 +46,12 @@ def test_a_restarted_syncer_gives_its_learners_time_to_start() -> None:
     assert exit_time(finished(is_resumed=True), [5]) == 15
 
 
+def test_a_script_that_starts_late_has_the_usual_time_to_finish() -> None:
+    end = finished(is_resumed=True)
+    end.first_peer_seconds = 600
+    assert exit_time(end, range(650, 701)) == 710
+
+
 def test_a_restarted_learner_is_awaited_in_place_of_its_predecessor() -> None:
     end = finished()
     assert end.wait_for(("a", 2))

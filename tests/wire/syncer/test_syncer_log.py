@@ -60,7 +60,7 @@ def test_a_stop_waits_for_a_slow_log_write(tmp_path: Path, monkeypatch: pytest.M
             a.merges, wal = 1, run.core.wal
             wait_for(lambda: called.is_set() and (wal.waiting or wal.writing), "a merge waits for the log")
             run.syncer.stop()
-            wait_for(lambda: run.failure or events("checkpoint_slow"), "the slow write is reported")
+            wait_for(lambda: run.failure or events("syncer_busy"), "the slow write is reported")
         run.stop()
         assert [event["saved"] for event in events("syncer_stopped")] == [True]
         assert any(run.versions)
