@@ -192,10 +192,16 @@ test-network: setup
 test-bench: setup
 	$(BIN)/pytest -m bench tests/lab/test_bench.py
 
-# The tests mostly wait, so they run side by side. -rP prints their measured results.
+# -rP prints the tests' measured results.
+CHAOS = $(BIN)/pytest -m chaos -raP --timeout=3600
+# The guarantees include time limits, so only tests that mostly wait may run beside them. These keep the cores busy.
+CROWDS := tests/chaos/test_crowds.py
+ONE_PASS := tests/chaos/test_pretraining.py tests/unit/simulator/test_data_shards.py
 # Kill and freeze real processes hundreds of times, and check the guarantees of docs/operate/failures.md.
 chaos: setup
-	$(BIN)/pytest -m chaos -n 4 --dist loadgroup -raP --timeout=3600 tests/chaos tests/unit/simulator/test_data_shards.py
+	$(CHAOS) $(CROWDS)
+	$(CHAOS) -n 4 --dist loadgroup $(addprefix --ignore=,$(CROWDS) $(ONE_PASS)) tests/chaos
+	$(CHAOS) -n 4 $(ONE_PASS)
 
 # Let learners join and depart for an hour, and measure what grows (docs/operate/failures.md).
 soak: setup

@@ -16,7 +16,7 @@ from decoupled_diloco.learner.state.identity import identify, layout_to_send
 from decoupled_diloco.recipes.transformer import Transformer
 from keyed import RUN, TASK, Insider, KeyedRun
 
-pytestmark = [pytest.mark.chaos, pytest.mark.xdist_group("3")]
+pytestmark = pytest.mark.chaos
 HONEST, SECONDS, MAX_GAP_SECONDS = ("a", "b", "c"), 20, 3
 
 
