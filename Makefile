@@ -186,7 +186,7 @@ test-search: setup
 
 # Simulate 1,000 schedules of message loss, partitions, crashes and joins in virtual time.
 test-network: setup
-	$(BIN)/pytest -n 2 --hypothesis-profile=deep tests/unit/simulator/test_any_network.py
+	$(BIN)/pytest -n 4 --hypothesis-profile=deep tests/unit/simulator/test_any_network.py
 
 # Test the benchmarks that `make test` leaves out.
 test-bench: setup
