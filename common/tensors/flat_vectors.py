@@ -66,9 +66,12 @@ def cast_through(fragment: Fragment, public: Tensor) -> Tensor:
     """
     if all(span.tensor.dtype == "float32" for span in fragment.spans):
         return public
-    rounded = public.clone()
+    rounded = new_vector(len(public)).copy_(public)
+    dtypes = {span.tensor.dtype for span in fragment.spans}
+    buffers = {name: new_vector(len(public), DTYPE_OF[name]) for name in dtypes}
     for span, view in zip(fragment.spans, views(fragment, rounded), strict=True):
-        view.copy_(view.to(DTYPE_OF[span.tensor.dtype]))
+        buffer = buffers[span.tensor.dtype][: view.numel()]
+        view.copy_(buffer.view_as(view).copy_(view))
     return rounded
 
 

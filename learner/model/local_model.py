@@ -157,9 +157,13 @@ class LocalModel:
         sources = self.sources(fragment)
         news = self._incoming(fragment, public)
         olds, _ = upload(views(fragment, captured), sources)  # nothing overwrites a capture
-        self._write(
-            fragment, [(now.float() - old).add_(new) for now, old, new in zip(sources, olds, news, strict=True)]
-        )
+        # Host results use the pool. glibc may fail to reuse torch's aligned blocks, and its heap then grows each time.
+        host_buffers = views(fragment, new_vector(fragment.length))
+        rebased = []
+        for current, old, new, host_buffer in zip(sources, olds, news, host_buffers, strict=True):
+            out = host_buffer if current.device == CPU else torch.empty_like(old)
+            rebased.append(out.copy_(current).sub_(old).add_(new))
+        self._write(fragment, rebased)
 
     def wait_for_writes(self) -> None:
         """Block until the device has written all earlier fragments. Call this between the fragments of a whole model.

@@ -130,6 +130,21 @@ def test_a_rebase_keeps_what_was_done_since_the_capture() -> None:
     assert torch.allclose(model.prime.detach(), public[span.offset : span.stop] + 0.25, atol=1e-6)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_rebasing_and_rounding_allocate_no_tensors_on_the_heap(dtype: torch.dtype) -> None:
+    """glibc may fail to reuse such blocks, so that the process grows with every round."""
+    local_model = local_model_of(nn.Linear(512, 512, bias=False, dtype=dtype))
+    fragment = local_model.plan.fragments[0]
+    before = captured(local_model)
+    public = torch.randn(fragment.length)
+    with torch.autograd.profiler.profile(profile_memory=True) as profile:
+        local_model.rebase(fragment, public, before)
+        rounded = cast_through(fragment, public)
+    assert max(event.cpu_memory_usage for event in profile.function_events) == 0
+    assert torch.equal(rounded, public.to(dtype).float())
+    assert torch.equal(captured(local_model), rounded)
+
+
 def test_masters_hold_the_state_and_the_parameters_follow() -> None:
     model = nn.Linear(4, 4).bfloat16()
     masters = {name: p.detach().float().clone() for name, p in model.named_parameters()}
