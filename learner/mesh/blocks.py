@@ -75,7 +75,7 @@ class ShardBlocks:
         vectors = [self._padded(cast_through(self._local, anchor)), self._padded(theta[: self._local.length])]
         values = torch.stack([vector.view(-1, ALIGN)[self._is_shared] for vector in vectors])
         if len(self.indices.exclusive) < len(self.indices.held):
-            vectors = [vector.view(-1, ALIGN)[self._is_exclusive].view(-1) for vector in vectors]
+            vectors = [self._exclusive_blocks(vector) for vector in vectors]
         return EncodedShard(codec.encode_delta(*vectors), values)
 
     def apply_step(self, codec: Codec, public: Tensor, payload: Tensor) -> Tensor:
@@ -84,6 +84,13 @@ class ShardBlocks:
         if self._mask is None:
             return stepped
         return new_vector(len(public)).copy_(torch.from_numpy(stepped.numpy()[np.unpackbits(self._mask).view(bool)]))
+
+    def _exclusive_blocks(self, padded: Tensor) -> Tensor:
+        """Copy the blocks that this rank encodes alone into a vector from the memory pool."""
+        positions = self._is_exclusive.nonzero().view(-1)
+        blocks = new_vector(len(positions) * ALIGN)
+        torch.index_select(padded.view(-1, ALIGN), 0, positions, out=blocks.view(-1, ALIGN))
+        return blocks
 
     def _padded(self, vector: Tensor) -> Tensor:
         """Expand this rank's `vector` to whole codec blocks, with zeros for the elements that it does not hold."""
