@@ -42,10 +42,10 @@ def attach(
         address: The broker's address, a list of addresses, or an invitation, as in join().
         stop_run: What to do when another callback stops the Trainer. If True, end the run for all learners, provided
             that this learner has the permission. If False, only leave the run, which suits a job's time limit.
-        share_rows: Whether learners that share epochs divide the sampler's batches among themselves. Each then starts
-            at a different point of an epoch, so pass False for a curriculum, or a sampler that adapts to the loss.
+        share_rows: Whether the learners divide the loader's batches among themselves. Each then starts at
+            a different point of an epoch, so pass False for a curriculum, or a sampler that adapts to the loss.
         **options: Keyword arguments for join(), such as `key`, `local`, or `shared_data=False` if each learner has its
-            own data.
+            own data. `job` may be a dict of the fields in which it differs from what the Trainer's arguments imply.
 
     Returns:
         The Trainer's DilocoCallback, whose `session` is set once training begins, or None if the Trainer trains alone.

@@ -24,27 +24,27 @@ from typing import Any
 from torch import Tensor, distributed
 
 from ..common.config import variable
-from ..common.epochs import AHEAD_FRACTION
+from ..common.data.plan import AHEAD_FRACTION
 from ..common.errors import DilocoError, MissingLibrary, SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
 from ..common.run.folder import RunFolder
-from ..learner.arguments import launcher_options
-from ..learner.mesh.topology import learner_group
-from ..learner.session import Session
-from .batches import (
+from ..learner.arguments import launcher_options, overridden
+from ..learner.data.loaders import (
+    can_share_rows,
     count_rows,
-    count_tokens,
     is_datasets_stream,
     reseed_order,
-    reseed_process,
     reseed_workers,
     samplers_of,
 )
+from ..learner.mesh.topology import learner_group
+from ..learner.session import Session
+from .batches import count_tokens, reseed_process
 from .output_directory import Claim, OutputDirectory
 from .parameters import with_outside_parameters
 from .run_epochs import RunEpochs
-from .training import Training, can_share_rows, copy_number, require_names, unsupported, wrap
+from .training import Training, copy_number, job_of, require_names, unsupported, wrap
 
 if find_spec("transformers") is None:
     raise MissingLibrary.of(__name__, "transformers[torch]>=5.6", extra="huggingface")
@@ -107,8 +107,10 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._batch_index: int | None = None
         """If the learners divide the batch: the index of the next micro-batch in the Trainer's epoch."""
         self._epoch_batches = self._script_accumulation = 0
+        self._is_divided = False
+        """Whether the run decides which rows the Trainer's loader reads."""
         self._epochs: RunEpochs | None = None
-        """Set if the run assigns the rows. Epochs and intervals then follow the run instead of this learner."""
+        """Set if the learners also share the job. Epochs and intervals then follow the run instead of this learner."""
         self._last_checkpoint_step = 0
         self._steps_per_epoch: int | None = None
         """Set if the script's length is given in epochs."""
@@ -179,28 +181,29 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         steps_per_epoch = None
         if has_length(train_dataloader):
             steps_per_epoch = max(1, math.ceil(len(train_dataloader) / args.gradient_accumulation_steps))
+        job = job_of(
+            steps=state.max_steps,
+            epochs=args.num_train_epochs if _is_given_in_epochs(args, steps_per_epoch) else None,
+            steps_per_epoch=steps_per_epoch,
+            rows=count_rows([train_dataloader]),
+            batch_size=trainer.get_total_train_batch_size(args),
+        )
         options: dict[str, Any] = {
-            "steps": state.max_steps,
-            "epochs": args.num_train_epochs if _is_given_in_epochs(args, steps_per_epoch) else None,
-            "steps_per_epoch": steps_per_epoch,
-            "accumulation_steps": _divisible_accumulation(trainer, train_dataloader),
-            "share_steps": True,
-            "global_batch_size": trainer.get_total_train_batch_size(args),
-            "dataset_size": count_rows([train_dataloader]),
+            "job": replace(job, accumulation=_divisible_accumulation(trainer, train_dataloader)),
             "loss_should_fall": _loss_should_fall(trainer),
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
             # It may be left over from an earlier job, so only the user's checkpoint can start a run.
             "share_model": not self._has_side_checkpoint,
-            "start_delay": state.stateful_callbacks.get(_STATE_KEY, {}).get("delay", 0.0),
         }
         model = with_outside_parameters(trainer.model, trainer.optimizer, trainer)
-        self._steps_per_epoch = steps_per_epoch if options["epochs"] else None
+        self._steps_per_epoch = steps_per_epoch if job.epochs else None
         resumed_step = _resumed_step(state, self._steps_per_epoch)
         training = Training(
             model,
             trainer.optimizer,
             resumed_step,
-            options | self._options,
+            state.stateful_callbacks.get(_STATE_KEY, {}).get("delay", 0.0),
+            overridden(options, self._options),
             can_share=can_share_rows(train_dataloader),
         )
         self._training = training
@@ -240,22 +243,23 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
                 self._show_run_progress(callback)
 
     def _divide_data(self, loader: Any, steps_per_epoch: int | None) -> None:
-        """Make the loader read what the run assigns to this learner or, failing that, in an order of its own."""
+        """Make the loader read what the run leases to this learner or, failing that, in an order of its own."""
         training = self._training
         args = self._trainer.args
         state = self._trainer.state
         seed = self.session.data_seed
         reseed_workers(loader, seed)
-        training.share_stream(loader, self._script_accumulation)
-        is_assigned = training.shares_stream or (steps_per_epoch is not None and training.share_rows(loader))
-        if not is_assigned:
+        self._is_divided = training.divide(
+            loader, accumulation=self._script_accumulation, skips_trained=not args.ignore_data_skip
+        )
+        if not self._is_divided:
             reseed_order(loader, seed)
             if is_datasets_stream(loader):
                 training.wrap(loader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
         elif self._resumed_step:  # or the Trainer would skip rows that nobody has trained on
             training.cleanup.callback(setattr, args, "ignore_data_skip", args.ignore_data_skip)
             args.ignore_data_skip = True
-        if is_assigned and self.session.shares_epochs:
+        if self._is_divided and self.session.shares_job:
             self._epochs = RunEpochs(self.session, state.max_steps, steps_per_epoch or state.max_steps)
         else:
             self._epochs = None
@@ -283,8 +287,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             loss = None if self._loss_sum is None else self._loss_sum / self._loss_steps
             self._loss_sum = None
             self._loss_steps = 0
-        self._training.count_batches(len(self._batches))
-        self._training.step(sum(map(count_tokens, self._batches)), loss, self._batches)
+        self._training.count_batches(self._batches)
+        self._training.step(sum(map(count_tokens, self._batches)), loss)
         self._record_progress(state)
         control.should_training_stop |= not self._training.active
         if (epochs := self._epochs) is not None and not self.session.preempted:
@@ -499,8 +503,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         # Otherwise, the loader would start over after the planned steps, although it has batches left.
         if divides_batch or not has_length(arguments["train_dataloader"]):
             arguments["num_update_steps_per_epoch"] = sys.maxsize
-        reads_assigned_data = self._epochs is not None or self._training.shares_stream
-        if divides_batch or reads_assigned_data:  # a resumed Trainer skips no batches
+        if divides_batch or self._is_divided:  # a resumed Trainer skips no batches
             arguments["steps_trained_in_current_epoch"] = 0
         # A learner that returns after the run's end takes no step, so its last checkpoint would not be final.
         has_missed_end = self.session.finished and self._last_checkpoint_step > 0

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -22,19 +23,20 @@ from torch import Tensor
 from torch.torch_version import TorchVersion
 
 from ..common.config import ENDLESS_STEPS, RESTART_VARIABLE
+from ..common.data.job import Job
 from ..common.errors import MissingLibrary, SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
-from ..learner.arguments import launcher_options
+from ..learner.arguments import launcher_options, overridden
 from ..learner.checks.step_counter import PendingTokens
+from ..learner.data.loaders import can_share_rows, can_share_stream, count_rows, reseed_order, reseed_workers
 from ..learner.model.temporary_copy import temporary_copies
 from ..learner.session import Session
-from .batches import count_rows, count_tokens, reseed_order, reseed_workers
+from .batches import count_tokens
 from .output_directory import SIDE_DIRECTORY, OutputDirectory, wait_for_lock
 from .parameters import with_outside_parameters
 from .run_epochs import RunEpochs
-from .shared_stream import can_share_stream
-from .training import Training, can_share_rows, copy_number, require_names, unsupported
+from .training import Training, copy_number, job_of, require_names, unsupported
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -125,7 +127,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._checkpoint_ends_epoch = False
         """Whether the checkpoint follows an epoch's last batch. Lightning also counts an epoch that was cut short."""
         self._epochs: RunEpochs | None = None
-        """Set if the run assigns the rows. Epochs and validation then follow the run instead of this learner."""
+        """Set if the learners share the job and its rows. Epochs and validation then follow the run instead of this learner."""
         self._top_k_steps: dict[str, int] = {}
         """By state key, the step of each ModelCheckpoint's latest turn to save a file other than `last.ckpt`."""
         self._loaders: Any = None
@@ -175,20 +177,14 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             epoch_steps = math.ceil(epoch_steps / trainer.accumulate_grad_batches)
         # With several processes, Lightning repeats SIGTERM, which would count as a second signal.
         handles_sigterm = trainer.world_size == 1 and threading.current_thread() is threading.main_thread()
-        options = _length(trainer, epoch_steps) | {"leave_on_sigterm": handles_sigterm}
         loaders = trainer.fit_loop._combined_loader.flattened  # noqa: SLF001
-        options["dataset_size"] = count_rows(loaders)
-        options["accumulation_steps"] = _divisible_accumulation(trainer)
-        options["share_steps"] = pl_module.automatic_optimization  # otherwise, the batches per step are unknown
-        batch_size = getattr(loaders[0], "batch_size", None) or 1
-        options["global_batch_size"] = batch_size * trainer.accumulate_grad_batches * trainer.world_size
+        options = {"job": _job(trainer, epoch_steps, loaders), "leave_on_sigterm": handles_sigterm}
+        options = overridden(options, self._options)
         can_share = _reads_one_loader(trainer) and can_share_rows(loaders[0])
-        options["start_delay"] = self._delay
-        options |= self._options
         model = with_outside_parameters(pl_module, trainer.optimizers, trainer)
         resumed_step = _own_steps(trainer) + self._step_offset if trainer.global_step else 0
         has_epoch_length = math.isfinite(epoch_steps)
-        if resumed_step and options.get("epochs") and has_epoch_length:
+        if resumed_step and options["job"].epochs and has_epoch_length:
             resumed_step = self._convert_resumed_step(trainer, resumed_step, epoch_steps)
         self._epoch_steps = epoch_steps if has_epoch_length else 0
         with _exiting_on_sigterm():
@@ -198,6 +194,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 model,
                 trainer.optimizers,
                 resumed_step,
+                self._delay,
                 options,
                 can_share=can_share,
                 trained_later=_finetuned_parameters(trainer),
@@ -259,13 +256,13 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None or not pl_module.automatic_optimization:  # training_step() returns None to skip a batch
             self._pending.count += count_tokens(batch)
-        self._training.count_batches(1)
+        self._training.count_batches([batch])
         if trainer.global_step != self._steps:
             self._steps = trainer.global_step
             if loss is not None:  # Lightning has divided it, by a number that differs between steps and learners
                 loss = loss * trainer.accumulate_grad_batches
             with self._scheduling(trainer):
-                self._training.step(self._pending.take(), loss, batch)
+                self._training.step(self._pending.take(), loss)
             self._log_run_metrics(trainer)
             if self._epochs is not None and self._training.may_end_epoch and self._epochs.is_epoch_over:
                 self._end_epoch_early(trainer, batch_idx)
@@ -448,14 +445,19 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         for loader in loaders:
             reseed_workers(loader, seed)
         has_length = math.isfinite(trainer.num_training_batches)
-        reads_one_loader = _reads_one_loader(trainer)
-        if reads_one_loader:
+        is_divided = False
+        if _reads_one_loader(trainer):
             max_passes = trainer.max_epochs if trainer.max_epochs > 0 and not has_length else None
             is_nested = self._loaders.iterables is not loaders[0]
             fetched = () if is_nested else getattr(trainer.fit_loop._data_fetcher, "batches", ())  # noqa: SLF001
-            training.share_stream(loaders[0], self._script_accumulation, max_passes, [batch for batch, *_ in fetched])
-        if training.shares_stream or (reads_one_loader and training.share_rows(loaders[0])):
-            if training.session.shares_epochs and self._epochs is None:
+            is_divided = training.divide(
+                loaders[0],
+                accumulation=self._script_accumulation,
+                max_passes=max_passes,
+                prefetched=[batch for batch, *_ in fetched],
+            )
+        if is_divided:
+            if training.session.shares_job and self._epochs is None:
                 steps = training.script_steps
                 epoch_steps = trainer.num_training_batches / self._script_accumulation if has_length else steps
                 self._epochs = RunEpochs(training.session, steps, math.ceil(epoch_steps))
@@ -719,16 +721,27 @@ def _reads_one_loader(trainer: Trainer) -> bool:
     return has_length and not others and trainer.num_training_batches == len(loader)
 
 
-def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:
-    """Return the script's length in steps and epochs, as keyword arguments for join()."""
+def _job(trainer: Trainer, epoch_steps: float, loaders: Sequence[Any]) -> Job:
+    """Describe what the Trainer does alone. `epoch_steps` is infinite if the length of an epoch is unknown."""
     by_epochs = trainer.max_epochs * epoch_steps if trainer.max_epochs > 0 else math.inf
     # Lightning counts a step for each optimizer.
     by_steps = math.ceil(trainer.max_steps / len(trainer.optimizers)) if trainer.max_steps > 0 else math.inf
-    if by_epochs < by_steps:
-        return {"steps": by_epochs, "epochs": trainer.max_epochs}
-    if math.isinf(by_steps):
-        return {"steps": None, "epochs": trainer.max_epochs} if trainer.max_epochs > 0 else {"steps": ENDLESS_STEPS}
-    return {"steps": by_steps, "steps_per_epoch": epoch_steps if math.isfinite(epoch_steps) else None}
+    is_in_epochs = by_epochs < by_steps or (math.isinf(by_steps) and trainer.max_epochs > 0)
+    steps = min(by_epochs, by_steps)
+    if math.isinf(steps):
+        steps = 0 if is_in_epochs else ENDLESS_STEPS
+    # With manual optimization, only a length in epochs tells how many batches a step takes.
+    knows_epoch = math.isfinite(epoch_steps) and (is_in_epochs or trainer.lightning_module.automatic_optimization)
+    job = job_of(
+        steps=int(steps) or None,
+        epochs=trainer.max_epochs if is_in_epochs else None,
+        steps_per_epoch=int(epoch_steps) if knows_epoch else None,
+        rows=count_rows(loaders),
+        batch_size=(getattr(loaders[0], "batch_size", None) or 1)
+        * trainer.accumulate_grad_batches
+        * trainer.world_size,
+    )
+    return replace(job, accumulation=_divisible_accumulation(trainer))
 
 
 def _own_steps(trainer: Trainer) -> int:

@@ -69,9 +69,7 @@ class RunEpochs:
         (steps_before, versions_before), self._passed_at = self._passed_at, (local_steps, versions)
         # Between merges, the global weights do not change, so evaluations wait for the next one. Otherwise, equal
         # losses would trigger early stopping. A lone learner keeps the exact steps of its script.
-        assignment = self._session.adapter.rows.assignment
-        has_peers = assignment is not None and assignment.speedup > 1
-        own_steps = 0 if has_peers else local_steps - steps_before
+        own_steps = 0 if self._session.adapter.feed.work.has_peers else local_steps - steps_before
         limit = self.steps if versions != versions_before else self._passed + own_steps
         previous, self._passed = self._passed, max(self._passed, min(self.step + ahead, self.steps - 1, limit))
         return range(previous + 1, self._passed + 1)

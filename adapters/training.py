@@ -6,34 +6,43 @@ import os
 import signal
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
 import torch
-from torch import Tensor, distributed, nn
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch import Tensor, nn
 
 from ..common.config import COPY_VARIABLE, ENDLESS_STEPS
+from ..common.data.job import Job
 from ..common.errors import RunStopped, SettingError
 from ..common.printable import first_names
 from ..common.process import outcome
-from ..learner.arguments import check_first_training, launcher_options
+from ..learner.arguments import check_first_training, launcher_options, overridden
 from ..learner.checks.training_checks import sample_of
+from ..learner.data.loaders import count_rows, is_stream
 from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
-from .batches import count_rows, is_datasets_stream, limit_prefetch, main_input, plain_batch_sampler, reseed_process
+from .batches import reseed_process
 from .learning_rate import RateWatch, follow_run
 from .parameters import placeholder_for, requiring_grad, without_optimizer
-from .shared_batches import MAX_INDICES, SharedBatches
-from .shared_stream import can_share_stream, share_stream
 
 
 def copy_number() -> int:
     """Return which of the learners of `diloco up` this process is (1, 2, ...), or 0 if `up` did not start it."""
     return int(os.environ.get(COPY_VARIABLE) or 0)
+
+
+def job_of(
+    *, steps: int | None, epochs: float | None, steps_per_epoch: int | None, rows: int | None, batch_size: int
+) -> Job:
+    """Describe a trainer's job. Packing or `drop_last` can make an epoch's steps differ from `rows / batch_size`."""
+    if steps_per_epoch is None:
+        return Job(steps=steps, epochs=epochs, dataset_size=rows, batch_size=None if rows else batch_size)
+    return Job(steps=steps, epochs=epochs, dataset_size=rows, batch_size=rows / steps_per_epoch if rows else batch_size)
 
 
 def wrap(cleanup: ExitStack, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
@@ -71,8 +80,9 @@ class Training:
         model: The module to train.
         optimizer: Its optimizers.
         resumed_step: The `script_step` of the checkpoint that the trainer has loaded, or 0.
-        options: Keyword arguments for join(), including the script's length in `steps`, and those of the callback.
-        can_share: The result of can_share_rows(). If False, the trainer keeps its `max_steps` and its accumulation.
+        resumed_delay: The `Progress.delay` that it has recorded, or 0.
+        options: Keyword arguments for join(), including the script's `job`, and those of the callback.
+        can_share: The result of can_share_rows(). If False, the trainer keeps its accumulation.
         trained_later: Parameters that the script may unfreeze and add to an optimizer during training.
     """
 
@@ -82,24 +92,22 @@ class Training:
         model: nn.Module,
         optimizer: Optimizers,
         resumed_step: int,
+        resumed_delay: float,
         options: dict[str, Any],
         *,
         can_share: bool,
         trained_later: Collection[Tensor] = (),
     ) -> None:
         self._model = model
-        options = options | launcher_options()
+        options = overridden(options, launcher_options())
+        job: Job = options["job"]
         self._stops_run: bool = options.pop("stop_run")
-        self._has_shared_data: bool = options.get("shared_data", True)
-        self._may_share_rows: bool = options.pop("share_rows") and self._has_shared_data
-        self._may_repeat_stream = False
-        """Whether to warn, once another learner contributes, that both read the same stream."""
+        self._may_share_rows: bool = options.pop("share_rows")
         if not (can_share and self._may_share_rows):
-            options |= {"share_steps": False, "accumulation_steps": 1}
-        if options["steps"]:
-            options.setdefault("start_fraction", min(1.0, resumed_step / options["steps"]))
-        self._shared_batches: SharedBatches | None = None
-        self.shares_stream = False
+            job = replace(job, accumulation=1)
+        if job.total_steps and not job.start:
+            job = replace(job, start={"fraction": min(1.0, resumed_step / job.total_steps), "delay": resumed_delay})
+        options["job"] = job
         self._copy = copy_number()
         check_first_training(options["address"])
         unheld = without_optimizer(model, optimizer)
@@ -108,6 +116,7 @@ class Training:
         with requiring_grad(untrained, value=False), requiring_grad(trained_later, value=True):
             session = join(model, [*as_list(optimizer), *placeholder_for(added_later)], **options)
         self.session = session
+        self._feed = session.adapter.feed
         session.adapter.allow_without_optimizer([*untrained, *added_later])
         self._warnings = session.adapter.warnings
         self._warnings.rewordings = _FOR_TRAINERS
@@ -115,12 +124,11 @@ class Training:
         """The names of the wrapped methods that the trainer has called."""
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""
-        self._sampler_cleanup = self.cleanup.enter_context(ExitStack())
-        has_length = options["steps"] not in (None, ENDLESS_STEPS)
-        self.script_steps: int = options["steps"] if has_length else session.progress.steps
+        self._loader_cleanup = self.cleanup.enter_context(ExitStack())
+        has_length = job.total_steps not in (0, ENDLESS_STEPS)
+        self.script_steps: int = job.total_steps if has_length else session.progress.steps
         self._schedules: dict[RateWatch, Callable[..., None]] = {}
         self._has_scheduler = False
-        self._dataset_size: int | None = options["dataset_size"]
         self._left = False
         reseed_process(session.data_seed)
         if untrained:
@@ -155,7 +163,7 @@ class Training:
     @property
     def divides_batch(self) -> bool:
         """Whether the trainer must take its gradient accumulation from the session."""
-        return self.session.adapter.rows.divides_batch
+        return self._feed.work.divides_batch
 
     def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
         """Until close(), call `wrapper(original, ...)` in place of one object's method."""
@@ -212,100 +220,29 @@ class Training:
 
     def compare_rows(self, loader: Any) -> None:
         """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
-        self._may_repeat_stream = self._has_shared_data and is_datasets_stream(loader)
-        if count_rows([loader]) and not isinstance(loader.dataset, IterableDataset):
-            self.session.adapter.compare_rows(loader.dataset, loader)
+        if count_rows([loader]) and not is_stream(loader):
+            self._feed.compare_rows(loader.dataset, loader)
 
-    def share_rows(self, loader: Any) -> bool:
-        """Until close(), make `loader` read the rows that the run assigns to this learner.
+    def divide(self, loader: Any, **options: Any) -> bool:
+        """Until close(), make `loader` read this learner's part of its data. See Feed.divide()."""
+        self._loader_cleanup.close()  # a loader that has been reloaded must not stay in memory
+        return self._may_share_rows and self.active and self._feed.divide(loader, self._loader_cleanup, **options)
 
-        Returns False, and changes nothing, unless the learners share epochs and the loader's order is repeatable.
-        """
-        self._sampler_cleanup.close()  # a loader that has been reloaded must not stay in memory
-        self._shared_batches = None
-        has_declared_size = self._dataset_size is not None and count_rows([loader]) == self._dataset_size
-        if not (self._may_share_rows and self.session.shares_epochs and has_declared_size):
-            return False
-        is_shared = self._share_shuffled_rows(loader) or self._share_batches(loader)
-        if is_shared:
-            limit_prefetch(loader, self._sampler_cleanup)
-            self.session.adapter.declare_micro_batches(len(loader))
-        return is_shared
-
-    def share_stream(
-        self, loader: Any, accumulation: int, max_passes: int | None = None, prefetched: Sequence[Any] = ()
-    ) -> None:
-        """Until close(), make `loader` read this learner's part of its stream if possible. Sets `shares_stream`."""
-        self.shares_stream = self._may_share_rows and self.active and can_share_stream(loader)
-        if self.shares_stream:
-            self._may_repeat_stream = False
-            share_stream(
-                self.session,
-                loader,
-                self.cleanup,
-                accumulation=accumulation,
-                max_passes=max_passes,
-                prefetched=prefetched,
-            )
-
-    def _share_shuffled_rows(self, loader: Any) -> bool:
-        """Replace a sampler that only shuffles. Unlike listed batches, this is exact for unequal batch sizes."""
-        batches = plain_batch_sampler(loader, self.session.data_world_size)
-        if batches is None:
-            return False
-        sampler = self.session.sampler(loader.dataset, split_ranks=isinstance(batches.sampler, DistributedSampler))
-        if sampler.is_shared:
-            self._sampler_cleanup.callback(setattr, batches, "sampler", batches.sampler)
-            batches.sampler = sampler
-        return sampler.is_shared
-
-    def _share_batches(self, loader: Any) -> bool:
-        """Make the loader read the assigned part of its own sampler's batches."""
-        session = self.session
-        queue = session.adapter.rows
-        base = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
-        is_read_by_one_rank = type(loader).__name__ == "DataLoaderDispatcher"
-        if queue.assignment is None or is_read_by_one_rank or not _can_list(base):
-            return False
-        job = queue.assignment.job
-        name = "sampler" if base.batch_sampler is None else "batch_sampler"
-        if job.rows not in (0, self._dataset_size):
-            return False
-        original = getattr(base, name)
-        shared = SharedBatches(original, queue, job.rows or round(job.total / job.epochs), session.settings.seed)
-        shared.reorders_epochs = session.adapter.initial_learners() > 1
-        of_ranks = session.adapter.gather((len(shared), shared.checksum()))
-        lengths, checksums = map(set, zip(*of_ranks, strict=True))
-        # Ranks that differ only by their random seeds would all get the same batches.
-        is_split_evenly = len(lengths) == 1 and len(checksums) == session.data_world_size
-        if None in checksums or not is_split_evenly:
-            return False
-        self._sampler_cleanup.callback(vars(base).update, {name: original})
-        vars(base)[name] = self._shared_batches = shared  # DataLoader forbids an ordinary assignment
-        session.adapter.declare_sampler(of_ranks[0][1] or 0)
-        return True
-
-    def count_batches(self, count: int) -> None:
-        """Record that the trainer has trained on this many more of its loader's batches."""
-        if self._shared_batches is not None:
-            self._shared_batches.count_trained(count)
+    def count_batches(self, batches: Sequence[Any]) -> None:
+        """Record that the trainer has trained on these batches of its loader."""
+        self._feed.count_batches(len(batches))
 
     @property
     def may_end_epoch(self) -> bool:
-        """Whether the trainer can drop the rest of its loader's batches now, which returns their rows to the queue."""
-        return self.active and (self._shared_batches is None or self._shared_batches.is_between_blocks)
+        """Whether the trainer can drop the rest of its loader's batches now, which returns their rows to the lease."""
+        return self.active and self._feed.may_end_epoch
 
-    def step(self, tokens: int, loss: float | Tensor | None, batch: Any) -> None:
+    def step(self, tokens: int, loss: float | Tensor | None) -> None:
         self.set_rates(advance=False)  # the session checks this step's rates, which the scheduler has overwritten
         if not self._has_scheduler:
             self.session.learning_rate(lambda _: 1.0)  # or the session would warn that a schedule is cut off
-        # Assigned batches are not duplicates, although a sampler that does not shuffle repeats them in each epoch.
-        is_assigned = self.shares_stream or self._shared_batches is not None
-        self.session.step(tokens=tokens, loss=loss, batch=None if is_assigned else main_input(batch))
+        self.session.step(tokens=tokens, loss=loss)
         self.set_rates()
-        if self._may_repeat_stream and self.session.run_metrics.get("diloco/contributors", 0) > 1:
-            self._may_repeat_stream = False
-            self.warn("stream_not_shared", _STREAM)
         if self.session.preempted:  # leave now, because saving a checkpoint could use up the grace period
             self.leave()
 
@@ -370,34 +307,7 @@ class Training:
         return [sample_of(each.detach(), 16).cpu() for each in self._model.parameters() if each.requires_grad]
 
 
-def can_share_rows(loader: Any) -> bool:
-    """Whether the run can probably assign the rows of this loader, as far as that is known before joining."""
-    if can_share_stream(loader):
-        return True
-    base = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
-    world_size = distributed.get_world_size() if distributed.is_initialized() else 1
-    return bool(count_rows([loader])) and (plain_batch_sampler(loader, world_size) is not None or _can_list(base))
-
-
-def _can_list(loader: Any) -> bool:
-    """Whether a loader yields just its sampler's batches, in order, and an epoch of them fits in memory."""
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        return False
-    if hasattr(loader, "state_dict") or not getattr(loader, "in_order", True):
-        return False
-    try:
-        indices = len(loader) * (getattr(loader.batch_sampler, "batch_size", None) or 1)
-    except TypeError:  # the sampler has no length
-        return False
-    return max(indices, count_rows([loader]) or 0) <= MAX_INDICES
-
-
 _FOR_TRAINERS = {
-    "rows_not_shared": (
-        "the run does not divide the rows of this Trainer's loader among the learners, so an epoch repeats some rows "
-        "and misses others (a quarter or more with two learners); to visit every row, use one loader with the default "
-        "sampler and leave share_rows on, or give each learner its own part of the data and pass --private-data"
-    ),
     "rows_miscounted": (
         "the Trainer draws a very different number of rows per step than its batch size implies, so the run's length "
         "and its passes are wrong; give the run its length with --steps"
@@ -425,10 +335,6 @@ _OWN_RATE = (
 _UNTRAINED = (
     "no optimizer holds {}, so the run treats them as frozen although they require gradients; add them to the "
     "optimizer before training, or set requires_grad=False"
-)
-_STREAM = (
-    "the run does not divide this stream, so the learners may repeat each other's rows, and end no sooner; use one "
-    "ordinary DataLoader and leave share_rows on, or give each learner its own shard and pass --private-data"
 )
 _ONE_CALL = "a run covers one call to train() or fit(), so start a separate run for each stage or fold"
 _RESUME_LOCAL = "if this learner has trained before, resume it from its own checkpoint"

@@ -206,7 +206,7 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 @click.option(
     "--name", help="Learner name, unique within the run. Defaults to a name derived from the key and host name."
 )
-@options_of(LearnerConfig, leave_out=("name", "length", "share_model"))
+@options_of(LearnerConfig, leave_out=("name", "share_model"))
 @options_of(LocalOptions, "model")
 @click.option(
     "--share-model",

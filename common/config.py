@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 from typing_extensions import Self
 
@@ -82,7 +82,7 @@ MAX_LAG = 2
 does little harm, while discarding it wastes work."""
 SILENT_HEARTBEATS = 3
 """A peer is considered lost after this many heartbeat intervals of silence."""
-DERIVED = ("model_commit", "model_signature", "start_step", "shares_epochs")
+DERIVED = ("model_commit", "model_signature", "start_step", "shares_job")
 """Settings without an option: they are derived from --model, from --init, or from the first learner's script."""
 LAB_ONLY = ("gamma", "weighting")
 """Settings that are options only in `diloco-lab`. `--preset paper` selects the paper's weighting."""
@@ -346,8 +346,8 @@ class RunSettings(Settings):
     and adds one whenever its log grows long. 0 = only those, and the final one."""
     start_step: int = setting(0, at_least=0, at_most=MAX_STEPS)
     """The global step at which the run begins: 0, or that of --init or of the first learner's checkpoint."""
-    shares_epochs: bool = False
-    """Whether the learners divide the epochs of the first learner's script among themselves."""
+    shares_job: bool = False
+    """Whether the learners divide the job of the first learner's script among themselves."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -401,7 +401,7 @@ class RunSettings(Settings):
         return replace(self, start_step=max(self.start_step, step))
 
     def with_length(self, source: RunSettings) -> RunSettings:
-        return replace(self, steps=source.steps, epochs=source.epochs, shares_epochs=source.shares_epochs)
+        return replace(self, steps=source.steps, epochs=source.epochs, shares_job=source.shares_job)
 
     def advice(self) -> list[str]:
         """Return warnings about settings that are valid but rarely a good choice."""
@@ -418,45 +418,6 @@ class RunSettings(Settings):
     def resolved_overlap(self, fragments: int) -> int:
         """Return how many rounds may be open at once: --overlap, limited to `fragments` - 1, but at least 1."""
         return 1 if fragments == 1 else min(self.overlap, fragments - 1)
-
-
-class ScriptLength(NamedTuple):
-    """The length of a training script when it runs alone, and what it trains on. 0 means unknown."""
-
-    steps: int = 0
-    epochs_per_step: float = 0.0
-    in_epochs: bool = False
-    """Whether the script specifies its length in epochs."""
-    shared_data: bool = True
-    dataset_size: int = 0
-    loss_should_fall: bool | None = None
-    accumulation_steps: int = 1
-    """Micro-batches per optimizer step, if the script can take fewer on request; otherwise 1."""
-    share_steps: bool = False
-    """Whether a length in steps stands for an amount of data, as a Trainer's `max_steps` does."""
-    global_batch_size: int = 0
-    """The data in one whole step, in any unit. It compares the learners' steps if `epochs_per_step` is unknown."""
-
-    def passes_per_step(self, learners: int) -> float:
-        return self.epochs_per_step * (learners if self.shared_data else 1)
-
-    def describe(self, steps: int, learners: int) -> str:
-        """Describe a run of this script that has `steps` global steps and starts with `learners` learners."""
-        if steps == ENDLESS_STEPS:
-            return "the script sets no length, so the run continues until the script or `diloco stop` ends it"
-        passes = steps * self.passes_per_step(learners)
-        data = "the" if self.shared_data else "a learner's own"
-        noun = "learners" if learners > 1 else "learner"
-        text = f"the run has {steps} global steps and started with {learners} {noun}"
-        if not passes:
-            return text
-        text += f": {passes:.3g} passes over {data} data"
-        if self.shared_data and learners > 1:
-            # Each learner misses a row with probability 1 - passes / learners, independently of the others.
-            unseen = max(0.0, 1 - passes / learners) ** learners
-            if unseen >= 0.01:
-                text += f"; learners that shuffle independently leave about {unseen:.0%} of the rows unseen"
-        return text
 
 
 def allows_more_time(max_time: float, before: float) -> bool:
@@ -712,8 +673,6 @@ class LearnerConfig(Settings):
     """Key file from `diloco keys new`, or its text, if the broker requires keys. It also determines the run's name."""
     tape: Path | None = None
     """Folder in which to record this learner's event tape (docs/method/lab.md). By default, none is recorded."""
-    length: ScriptLength | None = None
-    """The training length (steps or epochs) that the script has passed to join(), if any."""
     share_model: bool = True
     """Whether the learner may upload its weights as the run's initial model."""
 

@@ -23,8 +23,6 @@ LEARNER_WARNINGS = {
     "parameters_stand_still": "Parameters do not change",
     "rate_is_local": "The learning rate does not follow the run",
     "rows_miscounted": "The length of an epoch is wrong",
-    "rows_not_shared": "Rows are repeated and missed",
-    "stream_not_shared": "Learners read the same stream",
     "schedule_is_local": "The scheduler does not follow the run",
     "slow_skipping": "Skipping batches takes much time",
     "steps_skipped": "Many steps were skipped",
@@ -42,7 +40,6 @@ MODEL_WARNINGS = LEARNER_WARNINGS | {
     "outlier": "A former learner was an outlier",
     "rows_differ": "The learners have different rows",
     "short_job": "The job is short",
-    "streams_differ": "The learners have different streams",
     "zero_deltas": "Steps did not change the model",
 }
 """The titles of all stored warnings: those that learners send, and those that the syncer finds."""

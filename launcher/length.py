@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..common.config import MAX_EPOCHS, MAX_TIME_SECONDS, check_bounds
-from ..common.epochs import round_up
+from ..common.data.job import round_up
 from ..common.errors import SettingError
 from ..common.run.folder import Setup
 

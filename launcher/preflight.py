@@ -392,7 +392,7 @@ def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, 
     old = with_new_length(old, options) if "steps" in options else with_changed_length(old.settings.run, old, options)
     options = {name: value for name, value in options.items() if name != "epochs"}  # now rounded to whole steps
     inherited = vars(old.settings) | {"run": run, "start_step": origin.step}
-    inherited["shares_epochs"] &= "steps" not in options
+    inherited["shares_job"] &= "steps" not in options
     settings = RunSettings.of({**inherited, **options})
     task = old.task
     data_hash = old.data_hash

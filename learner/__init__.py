@@ -2,10 +2,9 @@
 
 public API         session.py, observer.py
 for adapters       adapter_interface.py
-joining            arguments.py, length.py, open_sessions.py
+joining            arguments.py, open_sessions.py
 each step          step_recorder.py and checks/, then boundaries.py, exchange.py and tape.py
-shared epochs      sampler.py, lr_scaling.py
-shards of data     shard_reader.py, shard_cursor.py
+a shared job       data/, lr_scaling.py
 without a run      solo.py
 saving and ending  local_state.py, sigterm.py, orphan.py
 the user's model   model/

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from difflib import get_close_matches
 from functools import wraps
 from inspect import signature
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from ..common.config import DEFAULT_PORT, JOIN_OPTIONS_VARIABLE, variable
+from ..common.data.job import Job
 from ..common.errors import SettingError
+from ..common.net.auth_keys import Key
 from ..common.net.invitation import Invitation
 from ..common.process import outcome
 from ..common.redaction import KeySource, is_invitation, key_source
@@ -34,19 +37,28 @@ def with_launcher_options(function: Callable[P, R]) -> Callable[P, R]:
         for_attach = ("stop_run", "share_rows")
         options = {name: value for name, value in launcher_options().items() if name not in for_attach}
         check_options(function, options)
-        return untyped(*args, **kwargs | options)
+        return untyped(*args, **overridden(kwargs, options))
 
     return call
 
 
-def check_options(function: Callable[..., Any], names: Iterable[str]) -> None:
-    """Raise SettingError if any of `names` is not a keyword-only argument of `function`, which is join()."""
+def overridden(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of join() with these changes. A `job` that is a dict changes only the fields in it."""
+    changed = {**options, **changes}
+    if isinstance(fields := changes.get("job"), Mapping):
+        check_options(Job, fields, owner="Job")
+        changed["job"] = replace(options.get("job") or Job(), **fields)
+    return changed
+
+
+def check_options(function: Callable[..., Any], names: Iterable[str], owner: str = "join()") -> None:
+    """Raise SettingError if any of `names` is not a keyword-only argument of `function`, which is called `owner`."""
     known = [name for name, each in signature(function).parameters.items() if each.kind is each.KEYWORD_ONLY]
     for name in names:
         if name not in known:
             similar = get_close_matches(name, known, n=1)
             advice = f"did you mean {similar[0]}?" if similar else f"it takes {', '.join(known)}"
-            raise SettingError(f"join() has no option {name!r}; {advice}")
+            raise SettingError(f"{owner} has no option {name!r}; {advice}")
 
 
 def check_first_training(address: str | Sequence[str] | None) -> None:
@@ -113,3 +125,8 @@ def address_text(address: str | Sequence[str]) -> str:
 
 def _variable(field: str) -> str | None:
     return os.environ.get(variable(field)) or None  # Compose passes unset variables as empty ones
+
+
+def may_stop(key: Key | None) -> bool:
+    """Return whether this learner may end the run, according to its key or, without one, to DILOCO_MAY_STOP."""
+    return key.may_stop if key else os.environ.get(variable("may_stop"), "").lower() in ("1", "true", "yes")

@@ -135,7 +135,7 @@ class BoundaryHandler:
     def mirror_steps(self) -> None:
         """Count the other ranks' steps while this rank is out of data and blocked in DDP's model.join()."""
         for tokens in self._lockstep.mirror():
-            self._recorder.timer.enter(self._link.now(), batch_share=self._link.mailbox.rows.batch_share)
+            self._recorder.timer.enter(self._link.now(), batch_share=self._link.mailbox.work.batch_share)
             self._counters.count(tokens)
             self._recorder.publish()
             self._tape.boundary(self._counters.now, ())

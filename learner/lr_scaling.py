@@ -1,9 +1,6 @@
-"""Adapts a script's learning-rate schedule to learners that share its epochs (docs/train/run-length.md).
+"""Adapts a script's learning-rate schedule to learners that share its job (docs/train/run-length.md).
 
-A learner that takes half of the script's steps would get only part of the way on its schedule. The rate therefore stays
-at its peak for longer, and then decays twice as fast. It never decays faster than that, because a short decay leaves
-the model noisy: with more learners, extra passes (common/epochs.py) make up for the rest. Raising the rate instead can
-make a pretrained model collapse. These rules are not part of arXiv 2604.21428.
+The rate stays at its peak for longer. `decay_delay` in common/data/plan.py decides by how much.
 """
 
 from __future__ import annotations

@@ -35,7 +35,8 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import Self
 
-from ..common.config import COPY_VARIABLE, RunSettings, ScriptLength, TaskSettings
+from ..common.config import COPY_VARIABLE, RunSettings, TaskSettings
+from ..common.data.job import Job
 from ..common.errors import DilocoError, Diverged, LimitReached, RunStopped, SettingError
 from ..common.log import get_logger
 from ..common.printable import first_names
@@ -49,14 +50,16 @@ from .adapter_interface import AdapterInterface
 from .arguments import check_first_training, names_a_run, resolve_target, with_launcher_options
 from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
+from .checks.job_checks import JobCheck, announce_length
 from .checks.loaded_weights import LoadedWeights
 from .checks.model_warnings import ModelWarnings
-from .checks.shared_epochs import SharingCheck
 from .checks.site_buffers import SiteBufferCheck
 from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, moments_of
+from .data import loaders
+from .data.feed import Feed
+from .data.sampler import RunSampler
 from .exchange import ModelExchange
-from .length import announce_length, checked_delay, checked_fraction, script_length, shares_rows
 from .local_state import LocalState
 from .lr_scaling import find_peak, schedule_fraction
 from .mesh.join import Mesh
@@ -71,11 +74,10 @@ from .net.connect import connect
 from .net.link import SessionLink
 from .open_sessions import open_sessions
 from .protocol.heartbeat import HURRY_SECONDS
-from .sampler import RunSampler
-from .shard_cursor import check_shards
 from .sigterm import SigtermHandler, includes_signal_handler
 from .solo import SoloSession
 from .state.counters import Counters
+from .state.identity import Script
 from .state.lockstep import Lockstep
 from .state.mailbox import Joined
 from .state.timing import Progress
@@ -114,6 +116,7 @@ def join(
     model: nn.Module,
     optimizer: Optimizers,
     *,
+    job: Job | None = None,
     address: str | Sequence[str] | None = None,
     name: str | None = None,
     run: str = "",
@@ -123,16 +126,7 @@ def join(
     merge: Mapping[str, MergeKind] | None = None,
     send_frozen: bool = False,
     share_model: bool = True,
-    steps: int | None = None,
-    epochs: float | None = None,
-    steps_per_epoch: float | None = None,
-    start_fraction: float = 0.0,
-    start_delay: float = 0.0,
-    accumulation_steps: int = 1,
-    share_steps: bool = False,
-    global_batch_size: int | None = None,
     shared_data: bool = True,
-    dataset_size: int | None = None,
     data_hash: str = "",
     loss_should_fall: bool | None = None,
     key: KeySource | str | None = None,
@@ -159,6 +153,8 @@ def join(
         optimizer: The optimizer, or a sequence of optimizers. Their groups must contain exactly the trainable
             parameters. An optimizer that is created later for the same parameters is detected. If None, every call
             to step() counts as a step.
+        job: What the script does when it runs alone: its length, batch, accumulation and starting point. A run without
+            --steps takes the job of its first learner, and its learners share it (see docs/train/run-length.md).
         address: The broker's address, tcp://HOST:PORT, or an invitation, which also supplies the key. Defaults to
             DILOCO_BROKER, which `diloco up -- COMMAND` sets, or else to DILOCO_INVITATION.
             With several addresses (a list or a comma-separated string), the learner uses the leading syncer's broker.
@@ -179,29 +175,11 @@ def join(
             includes them in its model file. Must be the same on all learners.
         share_model: A new run gets its initial weights from its first learner. If False, this learner never uploads
             them, and waits until another learner has.
-        steps: The number of optimizer steps that the script would take alone. A run without --steps takes its length
-            from its first learner; `session.progress.steps` is the length that applies. See docs/train/run-length.md.
-        epochs: The number of epochs in `steps`. Pass it only if the script's length is given in epochs.
-        steps_per_epoch: Optimizer steps in one epoch. Used to count passes over the data, and with `epochs` in place
-            of `steps`.
-        start_fraction: If `model` was loaded from a checkpoint of this job: the part of the training that it has
-            completed, from 0 to 1, such as the saved `session.progress.fraction`. A new run that takes this learner's
-            weights trains only the rest, and refuses a value of 1. A run that has a model keeps its own progress.
-        start_delay: If a run saved that checkpoint: the saved `session.progress.delay`. If the new run also shares
-            the job, its learning rate then continues from that run's, which may be above the script's schedule.
-        accumulation_steps: The number of micro-batches in each optimizer step when the script runs alone. Pass it only
-            if the loop takes that number from Session.accumulation_steps(), so that learners can divide them.
-        share_steps: If True, `steps` is treated like a Trainer's `max_steps`: as work that the learners share, so that
-            more of them finish sooner.
-        global_batch_size: With `share_steps`: the rows or tokens in one of the script's steps, over all of its ranks
-            and micro-batches. Pass it, or `steps_per_epoch`, if that number differs between learners.
-        shared_data: Whether all learners draw from one dataset. If True, `epochs` counts their passes together, and
-            deltas are weighted by their tokens. If False, they are weighted by `dataset_size`, and the starting learner
-            with the largest dataset sets the run's length.
-        dataset_size: The size of this learner's training set, in any unit that all learners use, such as rows. Learners
-            with private data that give no size have equal weights. Session.sampler() needs the number of rows.
-        data_hash: SHA-256 of the dataset, if the run checks it. With `dataset_size`, learners of different hashes are
-            weighted like private sites, and do not share epochs.
+        shared_data: Whether all learners draw from one dataset. If True, they share the job, and deltas are
+            weighted by their tokens. If False, they are weighted by the job's `dataset_size`, or equally without one,
+            and the starting learner with the largest dataset sets the run's length.
+        data_hash: SHA-256 of the dataset, if the run checks it. If the job has a `dataset_size`, learners of different
+            hashes are weighted like private sites, and do not share it.
         loss_should_fall: Whether a lower training loss means a better model, as with cross-entropy, but not with policy
             gradients or GANs. If True, the run warns when the loss passed to step() rises or stays flat, and excludes a
             learner whose loss is far above its peers'. By default, it becomes True if the first `eval_loss` given to
@@ -213,6 +191,7 @@ def join(
             uploads the unmerged work. A handler that is already installed is still called. A second SIGTERM exits
             immediately, unless it arrives within 2 s of the first. Requires the main thread. If False, a script under
             `diloco up` or `diloco learner` that has no handler uploads its work too, and step() raises SystemExit(143).
+            Session.steps() needs no option.
         notice_seconds: Seconds that close() may spend uploading unmerged work. With `leave_on_sigterm`, the time is
             measured from the signal. `diloco up` and Compose kill a stopping learner 5 s after that, but not before
             30 s, so include the time that your script needs to save.
@@ -232,21 +211,20 @@ def join(
 
     Examples:
         ```python
-        with decoupled_diloco.join(model, optimizer) as session:
-            for inputs, targets in batches:
+        with decoupled_diloco.join(model, optimizer, job=Job(steps=1200)) as session:
+            for ((inputs, targets),) in session.steps(loader):
                 lr = session.learning_rate(lambda fraction: 3e-4 * (1 - fraction))
                 loss = train_one_step(model, optimizer, inputs, targets, lr)
-                if not session.step(tokens=targets.numel(), loss=loss):
-                    break
+                session.step(tokens=targets.numel(), loss=loss)
         # the model holds the final global weights
         ```
     """
     group = learner_group(process_group)
+    job = Job() if job is None else job
+    if not isinstance(job, Job):
+        raise SettingError(f"job must be a decoupled_diloco.Job, such as Job(steps=1000), not {job!r}")
     if optional and not names_a_run(address):
-        alone = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data, dataset_size=dataset_size)
-        split = data_split(model, group)
-        solo = SoloSession(optimizer, alone.steps, split, accumulation_steps, checked_fraction(start_fraction))
-        return cast("Session", solo)
+        return cast("Session", SoloSession(optimizer, job, data_split(model, group), group))
     mesh = None if group is None else Mesh(group, join_timeout_seconds)
     try:
         target = resolve_target(address, run, name, key)
@@ -256,28 +234,17 @@ def join(
             target = target._replace(name=name_in_job(target.name, process_group))
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
-        length = script_length(
-            steps,
-            epochs,
-            steps_per_epoch,
-            shared_data=shared_data,
-            dataset_size=dataset_size,
-            loss_should_fall=loss_should_fall,
-            accumulation_steps=accumulation_steps,
-            share_steps=share_steps,
-            global_batch_size=global_batch_size,
-        )
-        start_fraction = checked_fraction(start_fraction)
-        start_delay = checked_delay(start_delay)
         patterns = local_patterns(local)
         all_entries = inventory(model, optimizer, masters, merge, patterns)
         entries = with_base(model, all_entries, send_frozen=send_frozen)
         split = data_split(model, group)
     except DilocoError as error:
         raise error if mesh is None else mesh.refuse(error) from None
+    has_fixed_name = target.name is not None
     address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
     loaded = LoadedWeights(model, entries, in_mesh=mesh is not None)
-    provenance = replace(provenance_of(model, loaded.id), start_fraction=start_fraction, start_delay=start_delay)
+    start = {"start_fraction": float(job.start_fraction), "start_delay": float(job.start_delay)}
+    provenance = replace(provenance_of(model, loaded.id), **start)
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         address,
@@ -287,7 +254,7 @@ def join(
         initial_model=lambda plan: LocalModel(model, plan, masters),
         provenance=replace(provenance, local=", ".join(patterns), labels=describe_labels(model, all_entries)),
         data_hash=data_hash,
-        length=length,
+        script=Script(job, bool(shared_data), None if loss_should_fall is None else bool(loss_should_fall)),
         share_model=share_model,
         join_timeout_seconds=join_timeout_seconds,
         orphan_timeout_seconds=orphan_timeout_seconds,
@@ -306,6 +273,7 @@ def join(
         if common is not None:
             raise common from error.__cause__
         raise
+    session.adapter.feed.has_fixed_name = has_fixed_name
     open_sessions.add(session, session._abandon, model, target)  # noqa: SLF001
     # No warning for a late joiner that loaded the run's initial checkpoint: it loses nothing.
     is_superseded = any(session.versions) and loaded.id == joined.weights_id
@@ -320,9 +288,7 @@ def join(
     if is_first_rank and (kept := [entry.name for entry in all_entries if entry.is_local]):
         log.info("local_tensors", learner=session.name, message=_LOCAL.format(first_names(kept)))
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
-        announce_length(
-            session.name, length, link.mailbox.heartbeat, session.settings, warnings, has_hash=bool(data_hash)
-        )
+        announce_length(link.me, link.mailbox.heartbeat, session.settings, warnings)
     if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
         sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
     return session
@@ -396,11 +362,10 @@ class Session:
             ranks=1 if group is None else group.size(),
             ramps=in_mid_run and not any(moments_of(each) for each in as_list(optimizer)),
         )
-        self._sharing = SharingCheck(self.name, self._warnings, is_first_rank=group is None or group.rank() == 0)
+        self._job_check = JobCheck(self._warnings, is_first_rank=group is None or group.rank() == 0)
         self._recorder = StepRecorder(link, self._exchange.counters, self._checks)
-        self.adapter = AdapterInterface(
-            link, self._lockstep, self._checks, self._sharing, self._recorder, settings=self.settings
-        )
+        self._feed = Feed(link, self._lockstep, self._recorder, self._warnings, self.settings)
+        self.adapter = AdapterInterface(self._feed, self._checks)
         self._boundaries = BoundaryHandler(
             link,
             self._lockstep,
@@ -411,16 +376,60 @@ class Session:
             tape=self._tape,
             setup=Setup(settings=self.settings, task=self.task),
         )
-        rows = link.mailbox.rows
-        length = link.me.length or ScriptLength()
-        rows.accumulation_steps = rows.mean_accumulation = length.accumulation_steps
+        link.mailbox.work.declare(link.me.script.job)
         self._boundaries.start()
-        job = rows.assignment.job if rows.assignment else None
-        rows.epochs_per_step = job.epochs_per_step(length) if job else length.epochs_per_step
         adoption.adopted()
         self._recorder.start()
         if group is not None:
             on_inputs_exhausted(self, group, Session._mirror_steps)
+
+    def steps(self, loader: Iterable[T], *, max_passes: int | None = None) -> Iterator[list[T]]:
+        """Yield the micro-batches of each optimizer step until training ends. Call step() once for each list.
+
+        The run divides the data among its learners if `loader` is `Shards`, or a DataLoader of `Shards`, of a map-style
+        dataset or of a stream with a fixed order. Any other iterable is read as it is. The loader starts over whenever
+        it ends, and the run warns if the learners repeat more rows than the script would alone.
+
+        When the loop ends, the model holds the final global weights. If the data ends first, this learner waits for the
+        others. On SIGTERM, or if the run is stopped, the loop's body runs to its end, with should_checkpoint() True.
+        The session then uploads its unmerged work, and exits the script.
+
+        In a mesh, all ranks call this method, in the thread that called join().
+
+        Args:
+            loader: The script's batches, as it would read them alone.
+            max_passes: The data ends after this many passes. By default, it ends only if it cannot be read again.
+
+        Yields:
+            Between 1 and the job's `accumulation` micro-batches. Divide each loss by their number.
+
+        Raises:
+            SystemExit: With code 143 after SIGTERM, or 9 if the run was stopped.
+            SettingError: The shards are empty or differ from the run's, or a shared job does not describe the dataset.
+
+        Examples:
+            ```python
+            for micro_batches in session.steps(loader):
+                for inputs, targets in micro_batches:
+                    loss = loss_of(model(inputs), targets)
+                    (loss / len(micro_batches)).backward()
+                ...  # set the rate, optimizer.step(), optimizer.zero_grad() and session.step()
+            ```
+        """
+        self._guard.check_may_train("steps()")
+        loaders.check_passes(max_passes)
+        if self.finished:
+            return
+        if threading.current_thread() is threading.main_thread():
+            self._sigterm.install(lambda: self._link.mailbox.preempt(self._link.now()), leave_on_sigterm=True)
+        with ExitStack() as cleanup:
+            for micro_batches in self._feed.read(loader, cleanup, max_passes):
+                yield micro_batches
+                if self.finished or self.preempted:
+                    break
+        if not self.finish():  # otherwise the script would take its model for the final one
+            self.close()
+            raise SystemExit(RunStopped.exit_code if self.run_stopped else 128 + signal.SIGTERM)
 
     @outcome.records_errors
     @outside_inference_mode
@@ -476,7 +485,7 @@ class Session:
         self._evaluated = None
         with self._leaving_if_out_of_memory():
             self._boundaries.handle(pending)
-        self._sharing.check(self._link.mailbox.rows, self.local_steps)
+        self._job_check.check(self._link.mailbox.work, self.local_steps)
         self._recorder.end_call()
 
         # 3. After the run's last step, wait for the final model.
@@ -586,95 +595,38 @@ class Session:
     def sampler(self, dataset: Sized, *, split_ranks: bool = True) -> RunSampler:
         """Return a sampler with which all learners together visit each row once per epoch.
 
-        Use it in place of `shuffle=True` or a DistributedSampler, in the one loader that the learner trains on. All
-        learners must hold the same rows in the same order. If the run's length is in steps or the data is private, the
-        sampler shuffles with `data_seed` instead. It never waits for the network.
+        steps() divides an ordinary DataLoader by itself. For any other loader of a map-style dataset, use this sampler
+        in place of `shuffle=True` or a DistributedSampler. All learners must hold the same rows in the same order. If
+        the data is private, or the job does not describe it, the sampler shuffles with `data_seed` instead. It never
+        waits for the network.
 
         Unless the data is private, this method reads a few rows and sends their fingerprints to the run. If they differ
         from those of other learners, the run warns or, if the harm is certain, step() raises Refused.
 
         Args:
-            dataset: The training set. Its length must be the `dataset_size` that was passed to join().
+            dataset: The training set. Its length must be the job's `dataset_size`.
             split_ranks: Whether each data-parallel rank gets its own part of the learner's rows. Pass False if
                 something else splits the batches, as Accelerate's prepare() does.
 
         Raises:
-            SettingError: The dataset is empty, or the run shares epochs and join() was not given the dataset's length.
+            SettingError: The dataset is empty, or the learners share a job that lacks its size or the `batch_size`.
 
         Examples:
             ```python
-            length = {"epochs": 3, "steps_per_epoch": math.ceil(len(dataset) / 32), "dataset_size": len(dataset)}
-            with decoupled_diloco.join(model, optimizer, **length) as session:
-                loader = DataLoader(dataset, batch_size=32, sampler=session.sampler(dataset))
+            job = Job(epochs=3, dataset_size=len(dataset), batch_size=32)
+            with decoupled_diloco.join(model, optimizer, job=job) as session:
+                loader = StatefulDataLoader(dataset, batch_size=32, sampler=session.sampler(dataset))
             ```
         """
         self._guard.check("sampler()")
-        queue = self._link.mailbox.rows
-        length = self._link.me.length or ScriptLength()
-        is_shared = shares_rows(len(dataset), length, queue.assignment.job if queue.assignment else None)
-        self._sharing.uses_sampler = is_shared
-        self.adapter.compare_rows(dataset)
-        return RunSampler(
-            len(dataset),
-            queue if is_shared else None,
-            run_seed=self.settings.seed,
-            own_seed=self.data_seed,
-            rank=self.data_rank if split_ranks else 0,
-            world_size=self.data_world_size if split_ranks else 1,
-        )
-
-    @outcome.records_errors
-    def shards(
-        self,
-        num_shards: int,
-        open_shard: Callable[[int], Iterable[T]],
-        *,
-        batch_size: int = 1,
-        max_passes: int | None = None,
-    ) -> Iterator[T]:
-        """Return an iterator over this process's part of a corpus, so that all learners together read each batch once.
-
-        The run hands out the shards in order, to each data-parallel rank of each learner (arXiv 2604.21428, section 3).
-        It remembers what was read, so a learner that joins or restarts needs no saved position. Shards may have any
-        lengths. If there are too few, several ranks open the same one, and skip each other's batches. With private
-        data, the run keeps a position for each learner's name. See docs/train/pretraining.md.
-
-        Call this method once. In a mesh, all ranks call it, and take the same number of batches in the training thread.
-
-        Args:
-            num_shards: The number of shards, the same on all learners.
-            open_shard: Returns the batches of a shard, given its index from 0 to `num_shards - 1`: for example, a
-                generator or a DataLoader. They must end, and have the same order in every call and on every learner.
-            batch_size: The rows in each batch. Pass it if learners differ in that, so that one can continue another's
-                shard.
-            max_passes: The iterator ends after this many passes over the corpus; then call finish(). By default, it
-                starts over for as long as the loop continues, and the run warns about the repeated data.
-
-        Raises:
-            SettingError: An argument is invalid, or the run has a different number of shards. The iterator raises it
-                if all shards are empty, and passes on the errors of `open_shard`.
-
-        Examples:
-            ```python
-            with decoupled_diloco.join(model, optimizer, steps=20_000, share_steps=True) as session:
-                for batch in session.shards(len(files), lambda index: read_batches(files[index])):
-                    ...  # train, and leave the loop when session.step() returns False
-            ```
-        """
-        self._guard.check_may_train("shards()")
-        check_shards(num_shards, batch_size, max_passes)
-        return self.adapter.read_shards(
-            self.adapter.shard_cursor(int(num_shards), lambda index, _: open_shard(index), int(batch_size)),
-            ranks="split",
-            batches_per_step=self._link.mailbox.rows.accumulation_steps * self.data_world_size,
-            max_passes=max_passes,
-        )
+        self._feed.check_table(len(dataset))
+        return self._feed.sampler(dataset, split_ranks=split_ranks)
 
     def accumulation_steps(self, batch_index: int = 0) -> int:
         """Return the number of micro-batches to accumulate in the current optimizer step. Divide the loss by it.
 
-        Learners that share a job divide the `accumulation_steps` of join() by their speeds, so that together they
-        keep the script's batch (see docs/train/run-length.md). Otherwise, that number is returned unchanged. The result
+        Learners that share a job divide its `accumulation` by their speeds, so that together they
+        keep the script's batch (see docs/train/run-length.md). steps() calls this method for you. Otherwise, that number is returned unchanged. The result
         stays the same until the optimizer has stepped and step() has been called, and is equal on all ranks.
 
         Args:
@@ -691,7 +643,7 @@ class Session:
             ```
         """
         self._guard.check("accumulation_steps()")
-        return self._link.mailbox.rows.size_step(batch_index)
+        return self._link.mailbox.work.size_step(batch_index)
 
     def learning_rate(self, schedule: Callable[[float], float]) -> float:
         """Return the learning rate for the next step. Call it for every step, even if the script decays by epochs.
@@ -712,7 +664,7 @@ class Session:
         """
         progress = self.progress
         self._recorder.scales_lr |= progress.learners > 1
-        self._sharing.rate_set_at = self.local_steps
+        self._job_check.rate_set_at = self.local_steps
         peak = find_peak(schedule) if progress.delay else 0.0
         return schedule(schedule_fraction(progress, peak)) * self.ramp
 
@@ -732,9 +684,9 @@ class Session:
         return self._boundaries.run_stopped
 
     @property
-    def shares_epochs(self) -> bool:
-        """Whether the learners share the run's epochs or steps, so that every learner brings its end closer."""
-        return self._link.mailbox.rows.assignment is not None
+    def shares_job(self) -> bool:
+        """Whether the learners share the run's job, so that every learner brings its end closer."""
+        return self._link.mailbox.work.orders.job is not None
 
     @property
     def may_stop(self) -> bool:
@@ -839,16 +791,18 @@ class Session:
         return {f"diloco/{name}": value for name, value in metrics.items()}
 
     def should_checkpoint(self) -> bool:
-        """Return True once each time the run passes a multiple of `--checkpoint-every`.
+        """Return True once each time the run passes a multiple of `--checkpoint-every`, and after a preemption.
 
         The syncer writes its checkpoints at the same global steps. Call this method after step(). All ranks of a
         learner get the same result.
         """
         every = self.settings.checkpoint_every
         step = self._progress_now().step
-        if not every or self._boundaries.has_idle_ranks:  # an idle rank would not take part in the save
+        if self._boundaries.has_idle_ranks:  # an idle rank would not take part in the save
             return False
-        if step // every <= self._checkpoint_step // every:
+        if self.preempted:
+            return True
+        if not every or step // every <= self._checkpoint_step // every:
             return False
         self._checkpoint_step = step
         return True

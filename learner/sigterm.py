@@ -19,7 +19,8 @@ class SigtermHandler:
 
     There are three cases:
 
-    * The script passed `leave_on_sigterm=True`. step() returns False, and the script closes the session.
+    * The script passed `leave_on_sigterm=True`, or loops over Session.steps(). step() returns False, and the script or
+      steps() closes the session.
     * It did not, one of our launchers started it, and it has no handler of its own. It would mistake False for the end
       of the run, so step() closes the session and raises SystemExit (`exits_script`).
     * Otherwise, no handler is installed.
@@ -30,6 +31,7 @@ class SigtermHandler:
         self._restore: Callable[[], None] | None = None
 
     def install(self, on_signal: Callable[[], None], *, leave_on_sigterm: bool) -> None:
+        self.uninstall()
         self.leave_on_sigterm = leave_on_sigterm
         is_launched = COPY_VARIABLE in os.environ or outcome.VARIABLE in os.environ
         self.exits_script = is_launched and not leave_on_sigterm and is_killed_by_sigterm()
@@ -40,6 +42,7 @@ class SigtermHandler:
         """Restore the previous handler, once there is no work left to upload."""
         if self._restore is not None:
             self._restore()
+            self._restore = None
 
 
 def includes_signal_handler(frames: Sequence[FrameType]) -> bool:

@@ -2,32 +2,30 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
-from itertools import count, islice
+from itertools import chain, islice
 from typing import Any, TypeVar
 
-from torch import Tensor
+from torch import Tensor, distributed
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from typing_extensions import Self
 
 from ..common.config import RunSettings
+from ..common.data.job import Job
 from ..common.errors import FINISHED_CHECKPOINT, SettingError
 from ..common.log import get_logger
+from .data import loaders
+from .data.sampler import RunSampler
 from .local_state import STATE_KEYS
 from .mesh.topology import DataSplit
 from .model.optimizer_groups import Optimizers, as_list
-from .sampler import RunSampler
-from .shard_cursor import ALL_EMPTY, ShardCursor, check_shards
 from .state.timing import Progress
 
 log = get_logger("learner")
 
 T = TypeVar("T")
-MIN_SHARDS_PER_RANK = 4
-"""With fewer, all ranks read every shard, and take turns at its batches."""
 _NOT_RESTORED = "without a run, nothing restores the weights that belong to this state, so it is not loaded"
 
 
@@ -36,35 +34,36 @@ class SoloSession:
 
     Args:
         optimizer: As for join().
-        steps: The script's length, or 0 for the default length of a run.
+        job: As for join(). Without a length, it has the default length of a run.
         split: How the script's processes divide the data.
-        accumulation_steps: As for join().
-        start_fraction: As for join().
+        group: Those processes, if there are several.
     """
 
     name = run = "alone"
     task = None
     incarnation = data_seed = 0
     """Zero, so that a script that adds `data_seed` to its own seed keeps its usual data order."""
-    preempted = run_stopped = shares_epochs = False
+    preempted = run_stopped = shares_job = False
     may_stop = is_main_learner = True
     ramp = 1.0
     versions: tuple[int, ...] = ()
 
     def __init__(
-        self, optimizer: Optimizers, steps: int, split: DataSplit, accumulation_steps: int, start_fraction: float
+        self, optimizer: Optimizers, job: Job, split: DataSplit, group: distributed.ProcessGroup | None
     ) -> None:
-        if start_fraction == 1:
+        if job.start_fraction == 1:
             raise SettingError(FINISHED_CHECKPOINT)
-        self._accumulation_steps = accumulation_steps
-        self.settings = RunSettings(run=self.run, steps=steps or RunSettings.steps).starting_at(start_fraction)
+        steps = job.total_steps
+        self._accumulation_steps = job.accumulation
+        self._group = group
+        self.settings = RunSettings(run=self.run, steps=steps or RunSettings.steps).starting_at(job.start_fraction)
         self.data_rank, self.data_world_size = split.rank, split.size
         self.local_steps = self.tokens = 0
         self._checkpoint_step = self.settings.start_step
         self.finished = self._has_stepped = False
         self._sees_steps = any(isinstance(each, Optimizer) for each in as_list(optimizer))
         self._hook = register_optimizer_step_post_hook(self._note_optimizer_step)
-        limit = "" if steps else "; to change that length, pass steps= to join()"
+        limit = "" if steps else "; to change that length, pass join() a job"
         message = f"no broker is named, so this script trains without a run, for {self.settings.steps} steps{limit}"
         log.info("training_alone", message=message)
 
@@ -91,25 +90,27 @@ class SoloSession:
         rank, world_size = (self.data_rank, self.data_world_size) if split_ranks else (0, 1)
         return RunSampler(len(dataset), None, run_seed=0, own_seed=self.data_seed, rank=rank, world_size=world_size)
 
-    def shards(
-        self,
-        num_shards: int,
-        open_shard: Callable[[int], Iterable[T]],
-        *,
-        batch_size: int = 1,
-        max_passes: int | None = None,
-    ) -> Iterator[T]:
-        check_shards(num_shards, batch_size, max_passes)
-        rank = self.data_rank
-        ranks = self.data_world_size
-        # Ranks with shards of their own end a pass at different times, and no syncer evens that out.
-        has_own_shards = max_passes is None and num_shards >= MIN_SHARDS_PER_RANK * ranks
-        own = range(rank, num_shards, ranks) if has_own_shards else range(num_shards)
-        cursor = ShardCursor(len(own), lambda index, _: open_shard(own[index]), batch_size, time.monotonic)
-        batches = _read_passes(cursor, max_passes)
-        if not has_own_shards:
-            batches = (group[rank] for group in zip(*[batches] * ranks, strict=False))
-        return islice(batches, self.settings.start_step * self._accumulation_steps, None)
+    def steps(self, loader: Iterable[T], *, max_passes: int | None = None) -> Iterator[list[T]]:
+        loaders.check_passes(max_passes)
+        if (shards := loaders.shards_of(loader)) is not None and loaders.unwrap(loader) is loader:
+            shards.split = self.data_rank, self.data_world_size
+        is_table = loaders.count_rows([loader]) is not None and not loaders.is_stream(loader)
+        epochs: Iterable[Iterator[T]] = loaders.read_epochs(loader, max_passes)
+        if loaders.is_stream(loader):  # as in a run, continue after the batches that a checkpoint has trained on
+            epochs = [islice(chain.from_iterable(epochs), self.settings.start_step * self._accumulation_steps, None)]
+        groups = loaders.group_steps(epochs, self.accumulation_steps, spans_epochs=not is_table)
+        while not self.finished:
+            micro_batches = next(groups, [])
+            if max_passes is not None and self._group is not None:  # the ranks' shards may end at different steps
+                counts = [0] * self._group.size()
+                distributed.all_gather_object(counts, len(micro_batches), self._group)
+                micro_batches = micro_batches[: min(counts)]
+            if micro_batches:
+                yield micro_batches
+            elif self.local_steps:
+                self.finish()
+            else:
+                raise SettingError(loaders.NO_BATCHES)
 
     def accumulation_steps(self, batch_index: int = 0) -> int:  # noqa: ARG002
         return self._accumulation_steps
@@ -164,12 +165,3 @@ class SoloSession:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-def _read_passes(cursor: ShardCursor[T], max_passes: int | None) -> Iterator[T]:
-    yield from cursor.in_order(range((max_passes or 1) * cursor.shards))
-    if not cursor.counts.rows:
-        raise SettingError(ALL_EMPTY.format(cursor.shards))
-    if max_passes is None:
-        log.warning("data_repeated", message="the data has ended before the training, and is read again")
-        yield from cursor.in_order(count(cursor.shards))

@@ -54,7 +54,7 @@ class StepRecorder:
         earlier_tokens = self._counters.now.tokens + self._checks.steps.pending.count
         counted = self._checks.begin_call(token_count(tokens, earlier_tokens), now)
         is_finite = self.losses.take(loss)
-        self.timer.enter(now, stepped=counted is not None, batch_share=self._link.mailbox.rows.batch_share)
+        self.timer.enter(now, stepped=counted is not None, batch_share=self._link.mailbox.work.batch_share)
         return Step(counted, is_finite)
 
     def end_call(self) -> None:
@@ -68,8 +68,7 @@ class StepRecorder:
         """Post the status for the next heartbeat. An idle learner adds the fragments that still have unmerged work."""
         counters = self._counters
         remaining = counters.unmerged() if is_idle else None
-        rows = self._link.mailbox.rows
-        awaits_rows = is_idle and self.has_data and rows.assignment is not None
+        awaits_rows = is_idle and self.has_data and self._link.mailbox.work.orders.job is not None
         self._link.mailbox.post_status(
             TrainingStatus(
                 counters.now,
@@ -78,7 +77,6 @@ class StepRecorder:
                 counters.versions,
                 remaining,
                 self._batches,
-                rows.trained,
                 awaits_rows,
                 self.scales_lr,
                 self._checks.optimizers.peak_lr,

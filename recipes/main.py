@@ -5,19 +5,18 @@
 
 from __future__ import annotations
 
-import math
 import os
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import nn
 
 from ..common.config import LearnerConfig, RunSettings
+from ..common.data.job import Job
 from ..common.errors import Orphaned, PeerLost, RunStopped
 from ..common.files import nearest_existing
 from ..common.log import get_logger
@@ -106,7 +105,7 @@ def main(
             address=config.broker,
             name=config.name,
             run=heartbeat.run,
-            **declared_length(settings, work, examples),
+            job=declared_job(settings, work, examples),
             data_hash=work.data.sha256,
             loss_should_fall=True,
             share_model=config.share_model or not has_own_weights,
@@ -146,15 +145,14 @@ def main(
     return 0 if session.finished else stop_exit_code()
 
 
-def declared_length(settings: RunSettings, task: Task, examples: Examples | None) -> dict[str, Any]:
-    """Return the arguments of join() that describe the run's length and this learner's data."""
+def declared_job(settings: RunSettings, task: Task, examples: Examples | None) -> Job:
+    """Describe the run's length and this learner's data."""
     if examples is not None:
-        steps_per_epoch = math.ceil(examples.count / task.settings.sequences_per_step)
-        length = {"epochs": settings.epochs, "steps_per_epoch": steps_per_epoch, "dataset_size": examples.count}
         # The task forms its own micro-batches, so learners can divide a batch down to single sequences.
-        return length | {"accumulation_steps": task.settings.sequences_per_step}
+        batch_size = task.settings.sequences_per_step
+        return Job(epochs=settings.epochs, dataset_size=examples.count, batch_size=batch_size, accumulation=batch_size)
     # The default text differs slightly between versions of Python. Without a size, it still counts as shared.
-    return {"dataset_size": task.data.tokens if task.path is not None and task.data.tokens else None}
+    return Job(dataset_size=task.data.tokens if task.path is not None and task.data.tokens else None)
 
 
 def train(
@@ -195,7 +193,7 @@ def train(
 
 def _assigned_batches(session: Session, examples: Examples) -> Iterator[Batch]:
     sampler = session.sampler(range(examples.count))
-    session.adapter.declare_micro_batches(examples.count)
+    session.adapter.feed.declare_micro_batches(examples.count)
     while True:
         epoch = iter(sampler)
         while rows := list(islice(epoch, session.accumulation_steps())):

@@ -39,7 +39,7 @@ class Startup:
     Attributes:
         config: After `restore`, it has the run's current length.
         run_has_finished: The leader finished the run while this syncer was a spare.
-        initial_streams: What the run that --init names had read at that step (`SharedStreams.to_json`), if known.
+        initial_streams: What the run that --init names had read at that step (`Division.to_json`), if known.
     """
 
     def __init__(
@@ -181,7 +181,7 @@ class Startup:
                 restored = read_kept(storage, origin.setup.settings, model)
             file = RunFolder(config.directory.parent).initial_model
             save_model(restored.state, file)
-            self.initial_streams = restored.bookkeeping["rounds"]["streams"] if restored.bookkeeping else None
+            self.initial_streams = restored.bookkeeping["rounds"]["division"] if restored.bookkeeping else None
             self.config = replace(config, init=file)
         elif config.init is not None:
             check_model_file(config.init)

@@ -19,22 +19,27 @@ from ..config import (
     MAX_TENSORS,
     NAME_PATTERN,
 )
-from ..data_shards import (
+from ..data.corpus import (
+    LEASED_RANGES,
     MAX_POSITION,
     MAX_READERS,
     MAX_SHARDS,
-    RANGES_PER_READER,
-    AssignedShards,
+    PROBED_SHARDS,
+    REPORTED_RANGES,
+    Assignment,
+    Corpus,
+    DataReport,
+    Lease,
     ReadCounts,
-    ShardReport,
 )
-from ..epochs import ASSIGNED_RANGES, REPORTED_RANGES, AssignedRows, Job, JobState, Range
+from ..data.plan import JobState, Quota, SharedJob
+from ..data.ranges import Range
 from ..errors import Malformed
 from ..hardware import ALL_CORES, Hardware
 from ..model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 26
+PROTOCOL = 27
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -261,32 +266,57 @@ _incarnation = _whole(1)
 _digest = _text(64)
 _seconds = _real(0, MAX_SECONDS)
 _column = _tuple(_text(64), _list(_or_none(_real(-(2**16), 2**16)), SAMPLED_ROWS))
-_range = _range_of(_count)
 _position = _whole(0, MAX_POSITION)
-_shards = _whole(1, MAX_SHARDS)
-_job = _record(
-    Job,
+_range = _range_of(_position)
+_amount = _real(0, MAX_COUNT)
+_shared_job = _record(
+    SharedJob,
+    _whole(1),
+    _real(math.ulp(0), MAX_COUNT),
+    _flag,
     _count,
-    _real(math.ulp(0), math.inf),
-    _whole(1),
-    _whole(1),
+    _count,
+    _amount,
     _whole(1),
     _flag,
     _real(0, 1),
-    _flag,
-    _count,
     _real(0, 1),
 )
-_shard_report = _record(
-    ShardReport,
-    _count,
-    _shards,
-    _list(_position, MAX_READERS),
-    _list(_range_of(_position), RANGES_PER_READER * MAX_READERS),
+
+
+def _corpus(key: Check, is_table: Check) -> Check:
+    probes = _list(_real(-MAX_COUNT, MAX_COUNT), PROBED_SHARDS + 1)
+    return _record(Corpus, key, _whole(1, MAX_SHARDS), _count, is_table, _whole(1), probes)
+
+
+def _false(value: Any) -> bool:
+    if value is not False:
+        raise ValueError("must be false")
+    return value
+
+
+_reported_ranges = _list(_range, 2 * REPORTED_RANGES * MAX_READERS)
+_data_report = _record(
+    DataReport,
+    _reported_ranges,
+    _or_none(_corpus(_count, _false)),  # only the syncer describes tables, whose keys are negative
+    _reported_ranges,
+    _list(_or_none(_position), MAX_READERS),
     _record(ReadCounts, _count, _count, _count, _count),
+    _flag,
 )
-_reader_ranges = _list(_list(_range_of(_position), ASSIGNED_RANGES), MAX_READERS)
-_assigned_shards = _record(AssignedShards, _name, _incarnation, _shards, _flag, _reader_ranges, _count, _whole(1))
+_lease = _record(
+    Lease,
+    _corpus(_whole(-MAX_COUNT), _flag),
+    _list(_list(_range, LEASED_RANGES), MAX_READERS),
+    _flag,
+    _flag,
+    _flag,
+    _position,
+    _whole(1),
+)
+_quota = _record(Quota, _real(1, MAX_COUNT), _real(0, 1), _amount, _amount)
+_assignment = _record(Assignment, _name, _incarnation, _or_none(_quota), _or_none(_lease))
 
 
 def _f(check: Check, **more: Any) -> Any:
@@ -411,20 +441,11 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     """Number of learners at the start of the run; 0 until then."""
     pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     """The learner that sets the run's clock, if any: each of its optimizer steps counts as one global step."""
-    job: Job | None = _f(_or_none(_job), default=None)
-    job_state: JobState | None = _f(_or_none(_record(JobState, _count, _count, _real(1), _real(1))), default=None)
-    assignments: tuple[AssignedRows, ...] = _f(
-        _list(
-            _record(
-                AssignedRows, _name, _incarnation, _real(1, MAX_COUNT), _list(_range, ASSIGNED_RANGES), _real(0, 1)
-            ),
-            10_000,
-        ),
-        default=(),
-    )
-    """If the learners share epochs (`job`): the dataset rows that each learner is to train on next."""
-    shards: tuple[AssignedShards, ...] = _f(_list(_assigned_shards, 10_000), default=())
-    """For each learner that reads shards or a stream: the part that it is to read next."""
+    job: SharedJob | None = _f(_or_none(_shared_job), default=None)
+    job_state: JobState | None = _f(_or_none(_record(JobState, _amount, _real(1), _real(1))), default=None)
+    """The job and its progress, if the learners share it."""
+    assignments: tuple[Assignment, ...] = _f(_list(_assignment, 10_000), default=())
+    """Each learner's part of that job, and the rows that it is to read next."""
     tokens: int = _f(_count, default=0)
     """The tokens that all learners have reported since the start of the run."""
     ended_early: str = _f(_text(200), default="")
@@ -503,16 +524,14 @@ class Hello(Identified, kind="hello"):
     labels: str = _f(_text(Provenance.MAX_SUMMARY_LENGTH), default="")
     """The classes of the model's classifier head. The fields from `base` to here are those of `Provenance`."""
     steps: int = _f(_whole(0, MAX_STEPS), default=0)
-    epochs_per_step: float = _f(_real(), default=0.0)
-    in_epochs: bool = _f(_flag, default=False)
-    shared_data: bool = _f(_flag, default=True)
+    epochs: float = _f(_real(0, MAX_STEPS), default=0.0)
     dataset_size: int = _f(_whole(0, MAX_DATASET_SIZE), default=0)
-    accumulation_steps: int = _f(_whole(1, MAX_ACCUMULATION_STEPS), default=1)
-    share_steps: bool = _f(_flag, default=False)
-    global_batch_size: int = _f(_count, default=0)
+    batch_size: float = _f(_real(0, MAX_DATASET_SIZE), default=0.0)
+    accumulation: int = _f(_whole(1, MAX_ACCUMULATION_STEPS), default=1)
+    """The fields from `steps` to here are those of the script's `Job`; 0 = unknown."""
+    shared_data: bool = _f(_flag, default=True)
     loss_should_fall: bool | None = _f(_or_none(_flag), default=None)
-    """Whether a lower training loss means a better model; None if unknown. The fields from `steps` to here are those of
-    `ScriptLength`."""
+    """Whether a lower training loss means a better model; None if unknown."""
     share_model: bool = _f(_flag, default=True)
     """Whether the sender is willing to upload its weights as the run's initial model."""
     bulk_connected: bool = _f(_flag)
@@ -608,16 +627,14 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """Fingerprints of the learner's first batches, which reveal learners that train on identical batches."""
     first_losses: int = _f(_count, default=0)
     """A checksum of the learner's first losses, which serves the same purpose; 0 = none."""
-    shards: ShardReport | None = _f(_or_none(_shard_report), default=None)
-    """What the learner has read, if the run divides its shards or its stream."""
-    trained: tuple[Range, ...] = _f(_list(_range, REPORTED_RANGES), default=())
-    """The most recent ranges of assigned dataset rows that the learner has trained on."""
+    data: DataReport | None = _f(_or_none(_data_report), default=None)
+    """What the learner has read, if the run leases its rows."""
     order: int = _f(_count, default=0)
     """A checksum of the script's first epoch of batches, if the assigned positions refer to those; otherwise 0."""
     awaits_rows: bool = _f(_flag, default=False)
-    """Whether the learner is idle because it has used up its assigned dataset rows, and waits for more."""
+    """Whether the learner is idle because it has done its part of the shared job, and waits for more."""
     scales_lr: bool = _f(_flag, default=False)
-    """Whether the learner's script uses the learning rate that is scaled for shared epochs."""
+    """Whether the learner's script uses the learning rate that is scaled for a shared job."""
     peak_lr: float = _f(_real(0, MAX_LR), default=0.0)
     """The highest learning rate of the learner's optimizers so far; 0 = unknown."""
     first_step_seconds: float = _f(_seconds, default=0.0)

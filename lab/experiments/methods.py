@@ -70,7 +70,7 @@ _HASHED_IF_SET = (
     "exclude_outliers",
     "flatten_gain",
     "compensation",
-    "shares_epochs",
+    "shares_job",
     "start_step",
     "epochs",
     "machines",

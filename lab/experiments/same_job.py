@@ -20,10 +20,10 @@ from typing import Any, Literal, NamedTuple
 
 import torch
 from decoupled_diloco.common.config import SHORTEST, RunSettings, SyncerConfig
-from decoupled_diloco.learner.length import script_length
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
-from decoupled_diloco.learner.state.identity import Identity
+from decoupled_diloco.learner.state.identity import Identity, Script
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
@@ -147,19 +147,14 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
     config = SyncerConfig(settings=settings, task=None, directory=Path(), learners=trial.learners, open_length=True)
     rounds = Rounds(settings, [fragment.parameters for fragment in plan.fragments], TERM)
     network = VirtualNetwork(config, rounds, FragmentStore(initial, TERM), NetworkPath(megabit=job.link_mbit))
-    length = script_length(
-        None,
-        job.epochs,
-        job.steps // job.epochs,
-        shared_data=True,
-        dataset_size=len(dataset),
-        accumulation_steps=job.accumulation_steps,
+    declared = Job(
+        epochs=job.epochs, dataset_size=len(dataset), batch_size=job.batch_size, accumulation=job.accumulation_steps
     )
     learners = []
     for number in range(trial.learners):
         name, model = f"learner-{number + 1}", copy.deepcopy(problem.model) if number else problem.model
         incarnation, optimizer = incarnation_of(trial.seed, name, 1), optimizer_for(job, model)
-        me = Identity(run=settings.run, name=name, incarnation=incarnation, layout=layout, length=length)
+        me = Identity(run=settings.run, name=name, incarnation=incarnation, layout=layout, script=Script(declared))
         learners.append(ScriptedLearner(network, me, partial(script, optimizer), model, optimizer))
         network.at(0.0, learners[-1].link.start)
     network.run()

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from decoupled_diloco.common.config import LearnerConfig, ScriptLength
+from decoupled_diloco.common.config import LearnerConfig
 from decoupled_diloco.common.numerics import generator
 from decoupled_diloco.learner.boundaries import IDLE_SECONDS
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.session import Session
-from decoupled_diloco.learner.state.identity import Identity
+from decoupled_diloco.learner.state.identity import Identity, Script
 from decoupled_diloco.learner.state.mailbox import Joined, Mailbox
 from decoupled_diloco.recipes.task import Batch, BatchStream, Task
 
@@ -198,7 +198,7 @@ class Population:
             incarnation=incarnation_of(settings.seed, name, number),
             layout=self._network.store.model.plan.layout,
             data_hash=self._network.syncer.config.data_hash,
-            length=ScriptLength(loss_should_fall=True),
+            script=Script(loss_should_fall=True),
         )
         link = VirtualLink(self._network, self._config_of(name), me)
         link.on_joined = partial(self._live, first, life)

@@ -123,6 +123,12 @@ def row_checksum(row: Any) -> int:
     return zlib.crc32(repr((_fingerprints(row) | encoded) or row).encode())
 
 
+def row_fingerprint(row: Any) -> float:
+    """Return one number for a row, which rounding errors in its values change only slightly."""
+    encoded = [_checksum(value) for _, value in _columns(row, "row") if isinstance(value, bytes)]
+    return sum(_fingerprints(row).values()) + sum(encoded[:SAMPLED_COLUMNS])
+
+
 def _fingerprints(row: Any) -> dict[str, float]:
     columns = islice(_columns(row, "row"), 4 * SAMPLED_COLUMNS)
     return {name: number for name, value in columns if (number := _fingerprint(value)) is not None}

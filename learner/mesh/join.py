@@ -23,7 +23,7 @@ from ..model.shards import Shard, Shards, local_plan, shards_of
 from ..model.tensors import TensorEntry
 from ..net.connect import connect
 from ..net.link import SessionLink
-from ..state.identity import Identity, identify, layout_to_send
+from ..state.identity import Identity, Script, identify, layout_to_send
 from ..state.mailbox import Joined
 from .links import OtherRankLink, RankZeroLink
 from .lockstep import MeshLockstep, OtherRankLockstep, RankZeroLockstep
@@ -67,6 +67,7 @@ class Mesh:
         key: KeySource | None,
         initial_model: LocalModelOf,
         data_hash: str,
+        script: Script,
         provenance: Provenance,
         **more: Any,
     ) -> tuple[SessionLink, Joined]:
@@ -82,7 +83,15 @@ class Mesh:
         except DilocoError as error:
             raise self.refuse(error) from None
         same = {"address": address, "run": run, "name": name or "", "data_hash": data_hash}
-        options = {"run": run, "name": name, "key": key, "data_hash": data_hash, "provenance": provenance, **more}
+        options = {
+            "run": run,
+            "name": name,
+            "key": key,
+            "data_hash": data_hash,
+            "script": script,
+            "provenance": provenance,
+            **more,
+        }
         try:
             reports = self._compare({"same": same, "layout": pack_layout(layout), "shards": shards})
             if layout.base:  # only now, because ranks with different models would hang in the gathers
@@ -92,9 +101,7 @@ class Mesh:
             if self.rank == 0:
                 shards_by_rank = [_shards(report["shards"]) for report in reports]
                 return self._lead(entries, address, shards_by_rank, initial_model, options)
-            return self._follow(
-                identify("run", "name", entries, layout, length=config.length), shards, initial_model, config
-            )
+            return self._follow(identify("run", "name", entries, layout, script=script), shards, initial_model, config)
         except BaseException:
             self._close()
             raise

@@ -23,8 +23,8 @@ from ..protocol.heartbeat import LEAVE_SECONDS
 from ..state.counters import Counts
 from ..state.lockstep import Lockstep
 from ..state.mailbox import Arrival, Boundary, Mailbox, PublicFragment
-from ..state.row_queue import Assignment
 from ..state.timing import Progress
+from ..state.work import Orders
 from .mailboxes import OtherRankMailbox, RankZeroMailbox
 from .shared_errors import common_error, packed, unpacked
 from .streams import Stream
@@ -39,7 +39,7 @@ _FINISHES_ALONE = (
     "this rank has called finish() or stop_run() and waits for the others, which may be blocked in a collective; all "
     "ranks must take the same number of steps, or train under DDP's model.join()"
 )
-_READS_ALONE = "all ranks must take the same number of batches from shards() between two calls to step()"
+_READS_ALONE = "all ranks must take the same number of batches from their loader between two calls to step()"
 T = TypeVar("T")
 Report = Mapping[str, Any]
 """The message that each rank sends to rank 0 in session.step(): its tokens and state, or an error."""
@@ -86,7 +86,7 @@ class MeshLockstep(Lockstep):
 
     def agree_on_data(self, state: Any, decide: Callable[[Sequence[Any]], Any]) -> Any:
         if threading.current_thread() is not self._thread:  # its messages would mix with those of step()
-            raise SettingError("a learner of several ranks must iterate over shards() in the thread that called join()")
+            raise SettingError("a learner of several ranks must read its stream in the thread that called join()")
         return self._exclusively(lambda: self._agree_on_data(state, decide))
 
     def agree_to_finish(self) -> None:
@@ -248,8 +248,7 @@ class RankZeroLockstep(MeshLockstep):
 
     def _encode(self, boundary: Boundary) -> Decision:
         decision: Decision = {"progress": astuple(self._progress), "main_learner": self._main_learner}
-        if (assignment := self._mailbox.rows.assignment) is not None:
-            decision["assignment"] = assignment
+        decision["orders"] = self._mailbox.work.orders
         for name in ("tokens", "nonfinite", "preempted", "exhausted", "is_over", "run_stopped", "capture_room"):
             decision[name] = getattr(boundary, name)
         if boundary.arrivals:
@@ -297,10 +296,9 @@ class OtherRankLockstep(MeshLockstep):
         self._progress = Progress(*decision["progress"])
         self._main_learner = decision["main_learner"]
         # Repeat what rank 0's mailbox has done, so that all ranks draw the same rows.
-        if "assignment" in decision:
-            self._mailbox.rows.assign(Assignment.from_lists(decision["assignment"]))
+        self._mailbox.work.assign(Orders.from_lists(decision["orders"]))
         if decision["tokens"] is not None:
-            self._mailbox.rows.count_step()
+            self._mailbox.work.count_step()
         if "calls" in decision:
             self._open_calls = tuple(Call(**fields) for fields in decision["calls"])
         return self._decode(decision)

@@ -19,7 +19,7 @@ from ..model.base import hash_base
 from ..model.tensors import TensorEntry
 from ..protocol.heartbeat import HURRY_SECONDS
 from ..protocol.join import InitialModelOf
-from ..state.identity import Identity, identify, layout_to_send
+from ..state.identity import Identity, Script, identify, layout_to_send
 from ..state.mailbox import Joined
 from .discovery import LOG_SECONDS, discover, resolve_name
 from .link import Link
@@ -41,6 +41,7 @@ def connect(
     key: KeySource | str | None,
     initial_model: InitialModelOf | None = None,
     data_hash: str = "",
+    script: Script | None = None,
     provenance: Provenance | None = None,
     make_link: Callable[[LearnerConfig, Identity, InitialModelOf | None], Link] = Link,
     **more: Any,
@@ -64,7 +65,7 @@ def connect(
         layout,
         data_hash=data_hash,
         observer=initial_model is None,
-        length=config.length,
+        script=script,
         share_model=config.share_model,
     )
     link = make_link(config, me, initial_model)

@@ -50,7 +50,7 @@ from ...common.net.sockets import (
 )
 from ...common.process.limits import limit_of
 from ...common.tensors.device import make_current
-from ..length import may_stop
+from ..arguments import may_stop
 from ..protocol.core import LearnerCore
 from ..protocol.heartbeat import ByteCounts
 from ..protocol.join import InitialModelOf

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from ...common.config import HEARTBEAT_SECONDS
-from ...common.data_shards import ShardReport
+from ...common.data.corpus import DataReport
 from ...common.log import get_logger
 from ...common.net.messages import (
     GOODBYE_REASONS,
@@ -80,7 +80,7 @@ class HeartbeatReporter:
         self._metrics_due = 0.0
         self._metrics_sent = 0
         self._remaining: tuple[int, ...] | None = None
-        self._urgent_shard_report: ShardReport | None = None
+        self._was_waiting_with: DataReport | None = None
 
     def begin(self, *, is_member: bool) -> None:
         """Start reporting after admission. Observers, and learners that join a finished run, send no heartbeats."""
@@ -92,7 +92,7 @@ class HeartbeatReporter:
         """Bring the next heartbeat forward now that a delta is ready, if the syncer needs it."""
         if not self._has_reported_speed:
             self._due = 0.0
-        elif self._mailbox.shard_report is not None:  # or a crash would make others repeat rows that were merged
+        elif self._mailbox.work.shard_queues:  # or a crash would make others repeat rows that were merged
             self._due = min(self._due, self._sent_at + MIN_REPORT_SECONDS)
 
     def due(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[LearnerHeartbeat | Stop]:
@@ -108,9 +108,12 @@ class HeartbeatReporter:
         if status is not None and status.remaining != self._remaining:
             self._remaining = status.remaining
             self._due = now  # the end of the run may be waiting for this
-        if self._mailbox.awaits_shards and self._mailbox.shard_report != self._urgent_shard_report:
-            self._urgent_shard_report = self._mailbox.shard_report
-            self._due = now
+        report = self._mailbox.work.report
+        if report is not None and report.is_waiting and report != self._was_waiting_with:
+            # A reader that continues without a lease changes its report with each batch.
+            has_just_run_out = self._was_waiting_with is None
+            self._due = min(self._due, now if has_just_run_out else self._sent_at + MIN_REPORT_SECONDS)
+        self._was_waiting_with = report if report is not None and report.is_waiting else None
         if now >= self._due:
             self._sent_at = now
             self._due = now + HEARTBEAT_SECONDS
@@ -186,9 +189,7 @@ class HeartbeatReporter:
             remaining=status.remaining,
             batches=status.batches,
             first_losses=status.first_losses,
-            shards=self._mailbox.shard_report,
-            trained=status.trained,
-            order=self._mailbox.rows.order,
+            data=self._mailbox.work.report,
             awaits_rows=status.awaits_rows,
             scales_lr=status.scales_lr,
             peak_lr=min(status.peak_lr, MAX_LR),

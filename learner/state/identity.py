@@ -9,11 +9,12 @@ import socket
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 
-from ...common.config import MESSAGE_BYTES, ScriptLength
+from ...common.config import MESSAGE_BYTES
+from ...common.data.job import Job
 from ...common.errors import Malformed, SettingError
 from ...common.hardware import Hardware, local_hardware
 from ...common.net.frames import HEADER_BYTES, decode, encode, pack_layout, unpack_layout
@@ -21,6 +22,14 @@ from ...common.net.messages import MAX_COUNT, Hello, Who
 from ...common.tensors.device import accelerator_id, device_name
 from ...common.tensors.fragments import Layout
 from ..model.tensors import TensorEntry
+
+
+class Script(NamedTuple):
+    """What a script has told join() about its training."""
+
+    job: Job = Job()
+    shared_data: bool = True
+    loss_should_fall: bool | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,13 +48,13 @@ class Identity:
     hardware: Hardware = Hardware()
     model_device: torch.device = torch.device("cpu")
     """The device of the first trainable tensor."""
-    length: ScriptLength | None = None
+    script: Script = Script()
     share_model: bool = True
 
     @property
     def shares_data(self) -> bool:
         """Whether the learner trains on the run's common dataset. No fingerprint of private data is sent."""
-        return self.length is None or self.length.shared_data
+        return self.script.shared_data
 
     @property
     def who(self) -> Who:
@@ -59,6 +68,7 @@ class Identity:
     @cached_property
     def hello(self) -> Hello:
         """The message that asks the syncer for admission. It is sent once both uplinks are connected."""
+        job = self.script.job
         return Hello(
             **self.sender,
             role=self.role,
@@ -71,7 +81,13 @@ class Identity:
             **asdict(self.layout.provenance),
             share_model=self.share_model,
             bulk_connected=True,
-            **(self.length or ScriptLength())._asdict(),
+            steps=job.steps or 0,
+            epochs=float(job.epochs or 0),
+            dataset_size=job.dataset_size or 0,
+            batch_size=float(job.batch_size or 0),
+            accumulation=job.accumulation,
+            shared_data=self.script.shared_data,
+            loss_should_fall=self.script.loss_should_fall,
             payload=pack_layout(self.layout),
         )
 
@@ -101,7 +117,7 @@ def identify(
     *,
     data_hash: str = "",
     observer: bool = False,
-    length: ScriptLength | None = None,
+    script: Script | None = None,
     share_model: bool = True,
 ) -> Identity:
     """Create this process's identity for the model in `entries`.
@@ -120,7 +136,7 @@ def identify(
         host=_plain(socket.gethostname(), 255),
         pid=os.getpid(),
         hardware=local_hardware(accelerator_id(device)),
-        length=length,
+        script=script or Script(),
         share_model=share_model,
         model_device=device,
     )

@@ -23,8 +23,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ...common.config import RunSettings, TaskSettings
-from ...common.data_shards import AssignedShards, ShardReport
-from ...common.epochs import Range
+from ...common.data.corpus import Lease
 from ...common.errors import DilocoError
 from ...common.net.messages import Call, SyncerHeartbeat, Who
 from ...common.tensors.device import Events
@@ -32,8 +31,8 @@ from ...common.tensors.fragments import Plan
 from .connection_report import ConnectionReport
 from .counters import Counts
 from .logged_metrics import PendingMetrics
-from .row_queue import Assignment, RowQueue
 from .timing import Progress, RunClock, StepTimes
+from .work import Orders, Work
 
 
 @dataclass(frozen=True)
@@ -126,7 +125,6 @@ class TrainingStatus(NamedTuple):
     """For each fragment, the published version that was last applied to the model."""
     remaining: tuple[int, ...] | None = None
     batches: tuple[int, ...] = ()
-    trained: tuple[Range, ...] = ()
     awaits_rows: bool = False
     scales_lr: bool = False
     peak_lr: float = 0.0
@@ -181,8 +179,8 @@ class Mailbox:
         self._clock = RunClock()
         self._steps_since_status = 0
         self._captures: list[Capture] = []
-        self._assignment: Assignment | None = None
-        self.rows = RowQueue()
+        self._orders = Orders()
+        self.work = Work()
         self.metrics = PendingMetrics()
         # written by the network thread
         self.public: tuple[PublicFragment, ...] = ()
@@ -194,12 +192,9 @@ class Mailbox:
         self.connection = ConnectionReport()
         self.run_stopped = False
         """Whether the syncer has asked this learner to leave, because the run was stopped."""
-        self.assigned_shards: tuple[AssignedShards | None, float] = None, 0.0
-        """The newest assignment of data shards, and when it arrived."""
+        self.shard_lease: tuple[Lease | None, float] = None, 0.0
+        """The newest lease of shards, and when it arrived. Their readers do not wait for a step boundary."""
         # written by the training thread
-        self.shard_report: ShardReport | None = None
-        self.awaits_shards = False
-        """Whether training waits until the syncer has answered `shard_report`."""
         self.status: TrainingStatus | None = None
         """The training thread's counters and timings at the last session.step(); None until the join completes."""
         self.preempted_at: float | None = None
@@ -237,7 +232,7 @@ class Mailbox:
             tokens=tokens,
             preempted=self.must_leave,
             run_stopped=self.run_stopped,
-            is_over=is_ending or self._clock.is_probably_over or self.rows.is_exhausted,
+            is_over=is_ending or self._clock.is_probably_over or self.work.is_exhausted,
             capture_room=max(0, self._max_queued - len(self._captures)),
         )
 
@@ -263,13 +258,12 @@ class Mailbox:
         with self._changed:
             self._clock.receive(heartbeat, now, is_pacer=is_pacer)
 
-    def post_assignment(self, assignment: Assignment | None) -> None:
-        """Post the dataset rows that the syncer has assigned to this learner, effective at the next session.step()."""
+    def post_orders(self, orders: Orders, now: float) -> None:
+        """Post this learner's part of the job and of the data, effective at the next session.step()."""
         with self._changed:
-            self._assignment = assignment
-
-    def post_assigned_shards(self, assigned: AssignedShards, now: float) -> None:
-        self.assigned_shards = assigned, now
+            self._orders = orders
+        if orders.lease is not None and not orders.lease.corpus.is_table:
+            self.shard_lease = orders.lease, now
 
     def note_merge(self, t: int, now: float) -> None:
         with self._changed:
@@ -350,7 +344,7 @@ class Mailbox:
             finite: Whether its losses are finite.
         """
         with self._changed:
-            self.rows.assign(self._assignment)
+            self.work.assign(self._orders)
             if tokens is not None:
                 self.count_step()
             if not finite:
@@ -363,7 +357,7 @@ class Mailbox:
     def count_step(self) -> None:
         """Advance the estimate of the global step by one step of this learner."""
         with self._changed:
-            self.rows.count_step()
+            self.work.count_step()
             if self.status is not None and self.heartbeat is not None:
                 self._clock.count_step(self.status.times.step_seconds)
                 self._steps_since_status += 1
@@ -381,12 +375,8 @@ class Mailbox:
         with self._changed:
             progress = self._clock.progress(now)
             if not self._clock.is_over:
-                progress = self.rows.refine(progress)
+                progress = self.work.refine(progress)
             return replace(progress, tokens=self.heartbeat.tokens) if self.heartbeat else progress
-
-    def post_shard_report(self, report: ShardReport, *, is_waiting: bool) -> None:
-        self.shard_report = report
-        self.awaits_shards = is_waiting
 
     def post_status(self, status: TrainingStatus) -> None:
         with self._changed:

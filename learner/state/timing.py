@@ -9,7 +9,7 @@ from operator import lt
 from typing import NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, OUT_OF_TIME, SILENT_HEARTBEATS
-from ...common.epochs import FREE_DIVISOR
+from ...common.data.plan import decay_delay
 from ...common.net.messages import SyncerHeartbeat, TimeBudget
 from ...common.numerics import Ema
 
@@ -37,11 +37,11 @@ class Progress:
     steps: int
     """The run's length in global steps (T)."""
     learners: float = 1.0
-    """The effective number of learners that share the run's epochs, if the learning rate is scaled for them."""
+    """The effective number of learners that share the run's job, if the learning rate is scaled for them."""
     due: float = 0.0
     """With --max-time: the global step that the run would have to be at to take all of its steps in time."""
     start_fraction: float = 0.0
-    """If the learners share epochs: the `fraction` of the script's checkpoint from which the run has started."""
+    """If the learners share a job: the `fraction` of the script's checkpoint from which the run has started."""
     start_delay: float = 0.0
     """The `delay` of that checkpoint."""
     tokens: int = 0
@@ -60,15 +60,11 @@ class Progress:
     @property
     def delay(self) -> float:
         """By how much the learning rate's decay lags `fraction`, because the learners divide the steps; from 0 to 1."""
-        if self.fraction == 1 or self.start_fraction == 1:
-            return 0.0
-        # The delay shrinks to 0 at the end. A checkpoint's stays in force, even if fewer learners continue from it.
-        own_slope = min(self.learners, FREE_DIVISOR) - 1
-        inherited_slope = self.start_delay / (1 - self.start_fraction)
-        usual = max(own_slope, inherited_slope) * (1 - self.fraction)
-        # A run that starts from a checkpoint never goes back beyond its rate, which would undo its decay.
-        earliest = max(0.0, self.start_fraction - self.start_delay)
-        return max(0.0, min(usual, self.fraction - earliest))
+        return decay_delay(self.fraction, self.learners, self.start_fraction, self.start_delay)
+
+    def state_dict(self) -> dict[str, float]:
+        """Return how far the job has come. Save it with the weights, and pass it as `Job(start=...)` to continue."""
+        return {"fraction": self.fraction, "delay": self.delay}
 
 
 class BudgetClock:

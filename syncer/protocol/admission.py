@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from ...common.config import RunSettings, TaskSettings
-from ...common.epochs import AHEAD_FRACTION
+from ...common.data.plan import AHEAD_FRACTION
 from ...common.errors import Malformed
 from ...common.net.frames import most_learners, unpack_layout
 from ...common.net.messages import Hello, LearnerHeartbeat, Who
@@ -22,7 +22,7 @@ from ..model.global_model import GlobalModel
 from ..rounds.membership import HASH_SITE, Member, Membership, Process
 from ..rounds.rounds import Rounds
 from .leader import JoinVerdict, Leader, Reply
-from .start_gate import StartGate, length_of, site_of
+from .start_gate import StartGate, job_of, site_of
 
 _SAME_DATA = (
     ". If that is not intended, start again with an exact copy of the data on each machine, or pass --share-data to "
@@ -134,13 +134,14 @@ class Admission:
     def _join(self, hello: Hello, now: float) -> None:
         is_new = (known := self._rounds.members.get(hello.who)) is None or known.is_restored
         shared = self._rounds.shared
+        job = job_of(hello)
         member = self._rounds.join(
             hello.name,
             hello.incarnation,
             now,
             site_of(hello),
             hello.dataset_size,
-            epochs_per_step=shared.job.epochs_per_step(length_of(hello)) if shared else hello.epochs_per_step,
+            epochs_per_step=shared.job.epochs_per_step(job) if shared else job.epochs_per_step,
         )
         member.process = Process(hello.host, hello.device, hello.pid, hello.hardware)
         if is_new:
@@ -171,7 +172,7 @@ class Admission:
         peers = [each for each in live if each is not member and each.site.startswith(HASH_SITE)]
         others = [each for each in peers if each.site != member.site]
         shared = self._rounds.shared
-        is_outside_epochs = shared is not None and hello.shared_data and not shared.has_same_data(member)
+        is_outside_epochs = shared is not None and hello.shared_data and not self._rounds.division.has_job_data(member)
         if others:
             message = describe_sites(member, others)
             if is_outside_epochs:

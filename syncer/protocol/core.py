@@ -18,7 +18,7 @@ from typing import Any
 from typing_extensions import assert_never
 
 from ...common.config import HEARTBEAT_SECONDS, OUT_OF_TIME, allows_more_time
-from ...common.epochs import Job
+from ...common.data.plan import describe_steps
 from ...common.errors import Diverged, Malformed, MergeFailed
 from ...common.model_warnings import MODEL_WARNINGS
 from ...common.net.messages import (
@@ -48,7 +48,7 @@ from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, SHARED_SITE, Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import Abandoned, Called, ClosedRound, Drained, Lost
 from ..status.advice import Advice
-from ..status.stream_notices import StreamNotices
+from ..status.data_notices import DataNotices
 from ..status.tracker import MetricsResult, SyncerState
 from .actions import (
     AppendLog,
@@ -69,7 +69,7 @@ from .fragment_store import FragmentStore
 from .heartbeats import UrgentState
 from .leader import Leader, SyncerPhase
 from .row_check import RowCheck
-from .start_gate import describe_datasets, differ_in_rows, run_length, site_of
+from .start_gate import describe_datasets, differ_in_rows, job_of, leading_hello, shared_job_of, site_of
 from .time_limit import TimeLimit
 from .weighting import CLIP_RATIO
 from .write_ahead import REQUEST_SECONDS, CriticalState, PendingMerge, Records, WriteAhead, encode_entry
@@ -118,7 +118,7 @@ class SyncerCore:
         the first evaluation."""
         self._screen = LossScreen(has_keys=config.key is not None)
         self._row_check = RowCheck()
-        self._stream_notices = StreamNotices()
+        self._data_notices = DataNotices()
         self._lowest_evaluation: Evaluation | None = None
         """The best evaluation so far. It is logged, because marking the best model may wait for a checkpoint."""
         self.admission = Admission(leader, store.model.plan, rounds)
@@ -290,23 +290,25 @@ class SyncerCore:
     def _start(self, hellos: list[Hello], now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
         compensation = self.settings.compensation
-        length = run_length(hellos, compensation)
+        leading = leading_hello(hellos, compensation)
+        script = job_of(leading)
         count = len(hellos)
         self.loss_should_fall = hellos[0].loss_should_fall
-        announces_length = length.steps > 0 or self.steps == 0
-        job = Job.of(length, compensation)
-        declared = length.steps if job is None else job.global_steps(count, compensation)
-        self._fix_length(declared, shares_epochs=job is not None)
+        announces_length = script.total_steps > 0 or self.steps == 0
+        job = shared_job_of(leading, compensation)
+        declared = script.total_steps if job is None else job.global_steps(count, compensation)
+        self._fix_length(declared, shares_job=job is not None)
         # It is stored with version 0, so it matches the weights even if their learner has left.
         provenance = self.store.model.plan.layout.provenance
         start_fraction = provenance.start_fraction
-        if job is not None and self.settings.shares_epochs:
+        if job is not None and self.settings.shares_job:
             job = job._replace(start_fraction=start_fraction, start_delay=provenance.start_delay)
-            self.rounds.share_epochs(self.steps, count, job, site=site_of(hellos[0]))
+            self.rounds.share_job(self.steps, count, job, site=site_of(hellos[0]))
             message = job.describe(count, compensation)
         else:
-            self.rounds.set_length(self.steps, count, length.passes_per_step(count), start_fraction)
-            message = length.describe(self.steps, count)
+            passes_per_step = script.epochs_per_step * (count if leading.shared_data else 1)
+            self.rounds.set_length(self.steps, count, passes_per_step, start_fraction)
+            message = describe_steps(self.steps, count, self.steps * passes_per_step, shared_data=leading.shared_data)
         if announces_length:
             self.actions.event("run_length", steps=self.steps, message=message)
             if differ_in_rows(hellos, compensation) and self.config.open_length and self.config.task is None:
@@ -327,12 +329,12 @@ class SyncerCore:
         self.settings = replace(self.settings, start_step=self.rounds.settings.start_step)
         self.leader.heartbeats.set_settings(self.settings)
 
-    def _fix_length(self, declared: int = 0, *, shares_epochs: bool = False) -> None:
+    def _fix_length(self, declared: int = 0, *, shares_job: bool = False) -> None:
         """Set the run's length, unless it has one: to `declared` global steps, or to the default if that is 0."""
         if self.steps:
             return
         self.steps = declared or self.settings.steps
-        self.settings = replace(self.settings, steps=self.steps, shares_epochs=shares_epochs)
+        self.settings = replace(self.settings, steps=self.steps, shares_job=shares_job)
         self.leader.heartbeats.set_settings(self.settings)
         self.actions.append(StoreLength(self.settings))
 
@@ -411,7 +413,7 @@ class SyncerCore:
     def _check_rows(self, member: Member, sample: RowSample) -> None:
         """Warn if a learner's rows differ from the run's, and refuse learners that would certainly harm the model."""
         rounds = self.rounds
-        difference = self._row_check.check(member, sample, rounds.members, shares_epochs=rounds.shared is not None)
+        difference = self._row_check.check(member, sample, rounds.members, shares_job=rounds.shared is not None)
         if difference is None:
             return
         message, refused = difference
@@ -704,9 +706,7 @@ class SyncerCore:
         """Build the heartbeat that announces the run's state."""
         rounds = self.rounds
         durable = self.wal.durable
-        epochs: dict[str, Any] = {}
-        if (shared := rounds.shared) is not None:
-            epochs = {"job": shared.job, "job_state": shared.state(), "assignments": shared.assignments()}
+        shared = rounds.shared
         return self.leader.heartbeats.build(
             state=self.phase.value,
             t=rounds.clock.t,
@@ -722,11 +722,12 @@ class SyncerCore:
             model_hash=self.end_of_run.model_hash,
             missing_work=self.end_of_run.missing_work,
             time_budget=self.time_limit.budget(),
-            shards=rounds.streams.assignments(),
+            job=shared.job if shared else None,
+            job_state=shared.state() if shared else None,
+            assignments=rounds.division.assignments(),
             tokens=min(rounds.accounts.ledger.total_reported, MAX_COUNT),
             sent_at=now,
             **self.store.payload_bytes,
-            **epochs,
         )
 
     def _urgent_state(self) -> UrgentState:
@@ -738,7 +739,7 @@ class SyncerCore:
             sync_choice=durable.sync_choice,
             pacer=clock.pacing.pacer.who if clock.pacing.pacer else None,
             state=durable.state,
-            refills=self.rounds.streams.refills + (self.rounds.shared.refills if self.rounds.shared else 0),
+            refills=self.rounds.division.refills,
         )
 
     def _publish_heartbeat(self, now: float, real: float) -> None:
@@ -748,7 +749,7 @@ class SyncerCore:
         self.admission.gate.drop_silent(now)
         self._continue_dismissal(now, real)
         self._request_log_if_outdated()
-        self._announce_streams()
+        self._announce_division()
         forgotten = self._forget_oldest(now)
         if self.phase in (SyncerPhase.RUNNING, SyncerPhase.DRAINING):
             self._choose_interval(now)
@@ -756,9 +757,9 @@ class SyncerCore:
         self.update_status(now, real)
         self.actions.append(PublishStatus(forgotten))
 
-    def _announce_streams(self) -> None:
+    def _announce_division(self) -> None:
         with self.leader.guard.optional("advice"):
-            for kind, message in self._stream_notices.due(self.rounds):
+            for kind, message in self._data_notices.due(self.rounds):
                 if kind in MODEL_WARNINGS:
                     self.leader.warn_about_model(kind, message)
                 else:

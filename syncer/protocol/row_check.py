@@ -39,9 +39,7 @@ class RowCheck:
         self._holders: list[Who] = []
         """Learners whose samples match the reference. All but the last were present when the last one reported."""
 
-    def check(
-        self, member: Member, sample: RowSample, members: Membership, *, shares_epochs: bool
-    ) -> Difference | None:
+    def check(self, member: Member, sample: RowSample, members: Membership, *, shares_job: bool) -> Difference | None:
         """Return how a learner's rows differ from the run's, or None if no difference is visible.
 
         A learner is refused only if the difference is certain to do harm: both datasets are stored tables, and
@@ -56,7 +54,7 @@ class RowCheck:
             return None
         is_relabeled = bool(matching) and all("label" in name for name in differing)
         are_tables = sample.is_stored and reference.is_stored and sample.rows == reference.rows
-        is_certain = are_tables and (is_relabeled or (shares_epochs and not matching))
+        is_certain = are_tables and (is_relabeled or (shares_job and not matching))
         other = peers[0].name if peers else self._holders[0][0]
         names = member.name, "its previous process" if other == member.name else other
         message = (_LABELS if matching else _ROWS).format(*names, ", ".join(differing[:3])) + _PRIVATE

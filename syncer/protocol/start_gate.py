@@ -7,9 +7,11 @@ length. A short run could also finish before the second learner has loaded its m
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
-from ...common.config import Compensation, ScriptLength, SyncerConfig
-from ...common.epochs import Job
+from ...common.config import Compensation, SyncerConfig
+from ...common.data.job import Job
+from ...common.data.plan import SharedJob
 from ...common.net.messages import Hello, Who
 from ...common.printable import first_names
 from ..rounds.membership import HASH_SITE, MAX_WAITING, PRIVATE_SITE, SHARED_SITE, SILENCE_SECONDS
@@ -21,8 +23,18 @@ GATHER_SECONDS = 5.0
 """How long the start is delayed for further learners, if their number is unknown and the run's length depends on it."""
 
 
-def length_of(hello: Hello) -> ScriptLength:
-    return ScriptLength(**{name: getattr(hello, name) for name in ScriptLength._fields})
+def job_of(hello: Hello) -> Job:
+    return Job(
+        steps=hello.steps or None,
+        epochs=hello.epochs or None,
+        dataset_size=hello.dataset_size or None,
+        batch_size=hello.batch_size or None,
+        accumulation=hello.accumulation,
+    )
+
+
+def shared_job_of(hello: Hello, compensation: Compensation) -> SharedJob | None:
+    return SharedJob.of(job_of(hello), compensation) if hello.shared_data else None
 
 
 def site_of(hello: Hello) -> str:
@@ -34,7 +46,7 @@ def site_of(hello: Hello) -> str:
 
 def differ_in_rows(hellos: Sequence[Hello], compensation: Compensation) -> bool:
     """Return whether learners that would share epochs have datasets of different lengths."""
-    return len({hello.dataset_size for hello in hellos if Job.of(length_of(hello), compensation)} - {0}) > 1
+    return len({hello.dataset_size for hello in hellos if shared_job_of(hello, compensation)} - {0}) > 1
 
 
 def describe_datasets(hellos: Sequence[Hello]) -> str:
@@ -46,18 +58,17 @@ def describe_datasets(hellos: Sequence[Hello]) -> str:
     )
 
 
-def run_length(hellos: Sequence[Hello], compensation: Compensation) -> ScriptLength:
-    """Return the run's length: that of the first learner's script, or of the largest site's if the data differs."""
-    lengths = [length_of(hello) for hello in hellos]
-    if all(length.shared_data for length in lengths):
+def leading_hello(hellos: Sequence[Hello], compensation: Compensation) -> Hello:
+    """Return the Hello whose job sets the run's length: the first, or the largest site's if the data differs."""
+    if all(hello.shared_data for hello in hellos):
         has_several_datasets = len({site_of(hello) for hello in hellos} - {SHARED_SITE}) > 1
         if not (has_several_datasets or differ_in_rows(hellos, compensation)):
-            return lengths[0]
-        lengths = [length._replace(shared_data=False) for length in lengths]
-    declared = [length for length in lengths if length.steps] or lengths
-    if all(length.dataset_size for length in declared):
-        return max(declared, key=lambda length: (length.dataset_size, length.steps))
-    return max(declared, key=lambda length: length.steps)  # a stream has no size, but may well be the largest
+            return hellos[0]
+        hellos = [replace(hello, shared_data=False) for hello in hellos]
+    declared = [hello for hello in hellos if job_of(hello).total_steps] or hellos
+    if all(hello.dataset_size for hello in declared):
+        return max(declared, key=lambda hello: (hello.dataset_size, job_of(hello).total_steps))
+    return max(declared, key=lambda hello: job_of(hello).total_steps)  # a stream has no size, but may be the largest
 
 
 class StartGate:
@@ -124,14 +135,15 @@ class StartGate:
         """Return how long to delay the start for optional further learners, counted from the first arrival."""
         config = self._config
         expected = max(self._config.wait_for, self._config.learners)
-        first = length_of(next(iter(self._waiting.values()))[0])
+        first, _ = next(iter(self._waiting.values()))
+        job = job_of(first)
         count = len(self._waiting)
         # No steps count below the quorum, so only a script that stops by itself has to wait for it.
-        has_own_length = first.steps > 0 or first.in_epochs
+        has_own_length = job.total_steps > 0 or job.epochs is not None
         if count < max(expected, config.settings.quorum if has_own_length else 0):
             return EXPECTED_SECONDS
-        is_shared = Job.of(first, config.settings.compensation) is not None
-        depends_on_peers = is_shared or (first.steps > 0 and not first.shared_data)
+        is_shared = shared_job_of(first, config.settings.compensation) is not None
+        depends_on_peers = is_shared or (job.total_steps > 0 and not first.shared_data)
         may_gather = config.open_length and depends_on_peers and not expected and count < MAX_WAITING
         return GATHER_SECONDS if may_gather else 0.0
 

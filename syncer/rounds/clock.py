@@ -13,8 +13,8 @@ from typing import Any
 
 from ...common.config import RunSettings
 from .lead_times import RoundPlan
-from .length import Pacing
 from .membership import SILENCE_SECONDS, Member, Membership
+from .pacing import Pacing
 
 START_SECONDS = 10.0
 """Once one learner has timed a step, the first round waits at most this long for the others to do so."""

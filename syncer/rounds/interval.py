@@ -14,7 +14,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from ...common.config import ADAPTIVE, HYBRID_STEPS, MAX_SYNC_EVERY, USUAL_SYNC_EVERY, AdoptName, RunSettings
-from ...common.epochs import SHORT_JOB_STEPS
+from ...common.data.plan import SHORT_JOB_STEPS
 from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, MIN_CYCLES, UPLINK_HEADROOM, describe_traffic
 from ...common.printable import first_names
 from .clock import Clock
@@ -142,7 +142,7 @@ def choose_sync_every(
     needs = [max(each.min_sync_every, each.delay(fragments)) for each in learners]
     # A lone learner has nothing to learn from frequent merges. But a short job could be over before a long cycle has
     # ended and H can fall for a learner that joins.
-    is_short_job = settings.shares_epochs and settings.sync_every == ADAPTIVE and settings.steps <= SHORT_JOB_STEPS
+    is_short_job = settings.shares_job and settings.sync_every == ADAPTIVE and settings.steps <= SHORT_JOB_STEPS
     is_alone = len(learners) == 1 and not is_short_job
     wanted = USUAL_SYNC_EVERY if is_alone else settings.min_sync_every
     if settings.sync_every == ADAPTIVE:
@@ -304,7 +304,7 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
         step_seconds=step,
     )
     is_long_job = settings.steps > SHORT_JOB_STEPS  # a short one has too few steps to divide them instead
-    has_accumulation = rounds.shared is not None and rounds.shared.job.accumulation_steps > 1
+    has_accumulation = rounds.shared is not None and rounds.shared.job.accumulation > 1
     divides_batch = has_accumulation and len(measured) > 1
     if choice.sync_every > USUAL_SYNC_EVERY and divides_batch and is_long_job:
         choice = choice._replace(reason=f"{choice.reason}; {WHOLE_BATCH_ADVICE}")

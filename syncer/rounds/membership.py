@@ -252,7 +252,7 @@ class Member:
 
     @property
     def wants_rows(self) -> bool:
-        """Whether the learner can train on more dataset rows, and so should get a row assignment (shared_epochs.py)."""
+        """Whether the learner can train on more dataset rows, and so should get a lease (division.py)."""
         return self.is_present and not (self.is_out_of_data or self.leaving or self.is_excluded)
 
     @property

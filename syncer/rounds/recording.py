@@ -37,9 +37,8 @@ HEARTBEAT_FIELDS = (
     "leaving",
     "t",
     "remaining",
-    "trained",
     "awaits_rows",
-    "shards",
+    "data",
     "scales_lr",
     "batch_share",
     "mean_batch_share",
@@ -139,8 +138,8 @@ def arguments_of(row: Row) -> dict[str, Any]:
     if "who" in row:
         arguments["who"] = tuple(row["who"])
     if "heartbeat" in row:
-        shards = CHECKS[LearnerHeartbeat]["shards"](row["heartbeat"].get("shards"))
-        arguments["heartbeat"] = LearnerHeartbeat(run="run", **row["heartbeat"] | {"shards": shards})
+        data = CHECKS[LearnerHeartbeat]["data"](row["heartbeat"]["data"])
+        arguments["heartbeat"] = LearnerHeartbeat(run="run", **row["heartbeat"] | {"data": data})
     if "delta" in row:
         arguments["delta"] = Contribution(**row["delta"] | {"who": tuple(row["delta"]["who"])})
     return arguments

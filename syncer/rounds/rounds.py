@@ -6,8 +6,7 @@ reproduces every decision.
 
     members    who takes part, and how fast each one is                membership.py
     clock      the global step, and when the next round opens          clock.py
-    shared     who trains on which rows, if the run shares epochs      shared_epochs.py
-    streams    who reads which shards of a corpus                      shared_streams.py
+    division   who does how much of the job, and reads which rows      division.py
     open       the rounds that collect deltas, and when they close     open_rounds.py
     accounts   what has been merged                                    accounts.py
     ending     the last rounds of a run, or of a stopping syncer       ending.py
@@ -25,22 +24,22 @@ from fractions import Fraction
 from typing import Any
 
 from ...common.config import RunSettings
-from ...common.epochs import Job
+from ...common.data.plan import SharedJob
 from ...common.net.messages import Call, LearnerHeartbeat, Who
 from ...common.run.tape import TapeWriter
+from ..data.progress import JobProgress
 from .accounts import Accounts
 from .clock import Clock
+from .division import Division
 from .ending import Ending
 from .former_members import expired
 from .grace import OUTAGE_SECONDS
 from .lead_times import RoundPlan, plan_last_round, plan_round
-from .length import is_out_of_data
 from .membership import SHARED_SITE, Member, Membership
 from .open_rounds import OpenRounds
 from .outage import Outage
+from .pacing import is_out_of_data
 from .recording import Recorder, recorded
-from .shared_epochs import SharedEpochs
-from .shared_streams import SharedStreams
 from .types import Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost, OpenCall
 
 MANY_MEMBERS = 64
@@ -68,8 +67,7 @@ class Rounds:
         self.recorder = None if tape is None else Recorder(tape)
         self.members = Membership()
         self.clock = Clock(settings, len(parameters))
-        self.shared: SharedEpochs | None = None
-        self.streams = SharedStreams()
+        self.division = Division()
         self.accounts = Accounts(parameters, rebases=settings.rebases(0))
         self.ending = Ending()
         self.outage = Outage(len(parameters), settings.grace_seconds)
@@ -81,6 +79,11 @@ class Rounds:
     def settings(self) -> RunSettings:
         """The run's settings, with the current length and sync interval."""
         return self.clock.settings
+
+    @property
+    def shared(self) -> JobProgress | None:
+        """The job's progress if the learners share it, or None if each takes all of the run's steps."""
+        return self.division.progress
 
     @property
     def is_running(self) -> bool:
@@ -149,8 +152,6 @@ class Rounds:
             self.outage.returning.remove(member.name)
             self.outage.ended()
         self.accounts.ledger.report(member.who, heartbeat.tokens)
-        if heartbeat.shards is not None:
-            self.streams.record(member.who, heartbeat.shards)
         if self.is_running:
             self.clock.count(member, heartbeat.local_steps)
         if self._is_survey_due(now):
@@ -186,16 +187,12 @@ class Rounds:
         return len(self.members.by_name) <= MANY_MEMBERS or now - self.clock.measured_at >= SURVEY_SECONDS
 
     def _update_pacing(self, now: float) -> None:
-        """Update the assigned data and, without shared epochs, choose the learner whose steps count as global steps."""
-        if not self.outage.returning:  # or their shards would go to others
-            seconds_left = (self.settings.steps - self.clock.t) * self.clock.step_seconds
-            self.streams.update(self.members, seconds_left or math.inf)
+        """Update the assignments and, without a shared job, choose the learner whose steps count as global steps."""
+        steps_left = self.settings.steps - self.clock.t
+        self.division.update(self.members, self.settings.quorum, steps_left, self.outage.returning, now)
         if self.shared is None:
             self.clock.pacing.choose(self.members, self.settings.quorum, now, is_recovering=bool(self.outage.returning))
-            return
-        self.shared.unread_ratio = max((stream.unread_ratio for stream in self.streams.in_use), default=math.inf)
-        self.shared.update(self.members, self.settings.quorum, self.outage.returning, now)
-        if self.is_running:
+        elif self.is_running:
             self.clock.t = max(self.clock.t, self.shared.global_step(self.settings.steps))
 
     # --- deltas and merges -------------------------------------------------------------------------------------------
@@ -252,17 +249,18 @@ class Rounds:
         self.clock.set_length(steps, start_fraction)
 
     @recorded
-    def share_epochs(self, steps: int, initial_learners: int, job: Sequence[Any], *, site: str = SHARED_SITE) -> None:
-        """Start a run of `steps` global steps whose learners split the dataset's rows. `job` has a `Job`'s fields."""
-        self.shared = SharedEpochs(Job(*job), initial_learners, self.settings.compensation, site=site)
-        self.clock.set_length(steps, self.shared.job.start_fraction)
-        self.shared.skip(Fraction(self.clock.t, steps))
-        self.clock.pacing.start_counting(initial_learners, self.shared.job.epochs / steps)
+    def share_job(self, steps: int, initial_learners: int, job: Sequence[Any], *, site: str = SHARED_SITE) -> None:
+        """Start a run of `steps` global steps whose learners share a job, which has the fields of a `SharedJob`."""
+        shared = SharedJob(*job)
+        self.clock.set_length(steps, shared.start_fraction)
+        start = Fraction(self.clock.t, steps)
+        self.division.share_job(shared, initial_learners, self.settings.compensation, start, site)
+        self.clock.pacing.start_counting(initial_learners, shared.epochs / steps)
 
     @recorded
     def continue_streams(self, state: dict[str, Any]) -> None:
-        """Start reading where the run that --init names had got to. `state` is from its `SharedStreams.to_json`."""
-        self.streams.load_json(state)
+        """Start reading where the run that --init names had got to. `state` is from its `Division.to_json`."""
+        self.division.continue_streams(state)
 
     @recorded
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
@@ -466,8 +464,7 @@ class Rounds:
             **accounts.to_json(),
             "members": self.members.to_json(),
             "counters": self.members.counters.to_json(),
-            "shared": None if self.shared is None else self.shared.to_json(),
-            "streams": self.streams.to_json(),
+            "division": self.division.to_json(),
             "live": sorted(live | self.outage.returning),
             "ending": self.ending.to_json(),
         }
@@ -479,12 +476,10 @@ class Rounds:
         self.members.counters.load_json(state["counters"])
         self.clock.load_json(state, self.members)
         self.accounts.load_json(state)
-        self.streams.load_json(state["streams"])
+        self.division.load_json(state["division"], self.settings.compensation, now)
         self.outage.expect(state["live"], now)
-        if state["shared"] is not None:
-            self.shared = SharedEpochs.from_json(state["shared"], self.settings.compensation, now)
-            if self.settings.steps != state["steps"]:
-                self.shared.resize(Fraction(self.settings.steps, state["steps"]))
+        if self.shared is not None and self.settings.steps != state["steps"]:
+            self.shared.resize(Fraction(self.settings.steps, state["steps"]))
         if (ending := state["ending"]) is None:
             return
         if self.settings.steps > state["steps"]:  # a higher --steps continues a finished run

@@ -195,7 +195,7 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
         if rounds.shared is None
         else round(rounds.shared.fraction_per_second * settings.steps, 6),
         passes_total=round(passes_total, 4) or None,
-        dataset_rows=None if rounds.shared is None else rounds.shared.job.rows or None,
+        dataset_rows=None if rounds.shared is None else rounds.shared.job.dataset_size or None,
         ended_early=rounds.ending.ended_early,
         sync_every=rounds.clock.schedule.H,
         sync_choice=rounds.clock.sync_choice,

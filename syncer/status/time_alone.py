@@ -58,8 +58,8 @@ class TimeAlone:
                 continue
             if shared is None:
                 batch = report.tokens / report.local_steps
-            elif shared.has_same_data(member):
-                batch = shared.job.batch(member.epochs_per_step) * shared.job.epochs / shared.job.total
+            elif rounds.division.has_job_data(member):
+                batch = shared.job.step_work(member.epochs_per_step) * shared.job.epochs / shared.job.total
             else:
                 continue
             speeds[member.who] = _Speed(

@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
-from ...common.epochs import FEW_CYCLES, SHORT_JOB_ADVICE
+from ...common.data.plan import FEW_CYCLES, SHORT_JOB_ADVICE
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed
 from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Who
 from ...common.run.metrics import FORGOTTEN, LearnerMetrics, LoggedValue, RunMetrics, Status

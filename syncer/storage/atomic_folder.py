@@ -25,7 +25,7 @@ from .stall import with_progress
 if TYPE_CHECKING:  # `diloco status` reads only the JSON, and must not wait for torch
     from torch import Tensor
 
-FORMAT = 17
+FORMAT = 18
 """The checkpoint format version. Increase it when the content or its meaning changes; other versions are refused."""
 
 

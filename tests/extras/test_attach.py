@@ -131,11 +131,11 @@ def test_mistakes_name_the_remedy(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("module", "max_steps", "shares_epochs"),
+    ("module", "max_steps", "shares_job"),
     [("axolotl.core.training_args", 16, True), ("axolotl.core.training_args", 6, False), ("my_script", 16, False)],
 )
 def test_only_steps_that_axolotl_has_derived_from_epochs_are_shared(
-    tmp_path: Path, module: str, max_steps: int, shares_epochs: bool
+    tmp_path: Path, module: str, max_steps: int, shares_job: bool
 ) -> None:
     kind = type("Arguments", (transformers.TrainingArguments,), {"__module__": module})
     arguments = kind(str(tmp_path), max_steps=max_steps, num_train_epochs=2, save_strategy="no", use_cpu=True)
@@ -143,7 +143,7 @@ def test_only_steps_that_axolotl_has_derived_from_epochs_are_shared(
     with syncer_run(tmp_path, open_length=True) as run:
         callback = attach(trainer, run.address)
         assert trainer.train().global_step == max_steps
-    assert callback.session.shares_epochs == shares_epochs
+    assert callback.session.shares_job == shares_job
 
 
 def test_a_loader_that_shares_rows_does_not_read_far_ahead(tmp_path: Path) -> None:

@@ -9,17 +9,20 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from .common.data.job import Job
 from .common.errors import DilocoError, Diverged, LimitReached, Orphaned, PeerLost, Refused, RunStopped, SettingError
 from .common.version import __version__
 
 if TYPE_CHECKING:
     from .adapters.attach import attach
+    from .learner.data.shards import Shards
     from .learner.observer import Observer
     from .learner.session import Session, join
 
 __all__ = [
     "DilocoError",
     "Diverged",
+    "Job",
     "LimitReached",
     "Observer",
     "Orphaned",
@@ -28,6 +31,7 @@ __all__ = [
     "RunStopped",
     "Session",
     "SettingError",
+    "Shards",
     "__version__",
     "attach",
     "join",
@@ -37,6 +41,7 @@ _MODULES = {
     "attach": ".adapters.attach",
     "join": ".learner.session",
     "Session": ".learner.session",
+    "Shards": ".learner.data.shards",
     "Observer": ".learner.observer",
 }
 

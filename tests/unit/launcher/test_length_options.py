@@ -17,7 +17,7 @@ from decoupled_diloco.launcher.length import with_new_length, with_resumed_lengt
 from decoupled_diloco.launcher.preflight import new_setup, syncer_config
 
 MODEL = Setup(settings=RunSettings(), task=TaskSettings(model="any"))
-STARTED = replace(MODEL, settings=RunSettings(steps=10, epochs=1.0, shares_epochs=True))
+STARTED = replace(MODEL, settings=RunSettings(steps=10, epochs=1.0, shares_job=True))
 
 
 def length(setup: Setup) -> tuple[int, float]:

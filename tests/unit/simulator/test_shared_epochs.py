@@ -324,7 +324,7 @@ def test_other_runs_keep_the_rate_of_the_script(options: dict[str, Any]) -> None
 
 
 def test_a_run_from_a_checkpoint_shares_the_rest_of_the_epochs() -> None:
-    script = Script(Run(4, steps=100, start_step=40, shares_epochs=True), rows=800)
+    script = Script(Run(4, steps=100, start_step=40, shares_job=True), rows=800)
     script.run.finish(*map(script.add, "abcd"))
     assert 480 <= len(set(script.seen)) <= len(script.seen) <= 500
     assert script.rates["a"][0][0] == 0.4

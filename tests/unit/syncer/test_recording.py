@@ -10,7 +10,7 @@ from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.run.tape import read_tape
-from decoupled_diloco.syncer.rounds.length import ABSENT_LEARNER_SECONDS
+from decoupled_diloco.syncer.rounds.pacing import ABSENT_LEARNER_SECONDS
 from decoupled_diloco.syncer.rounds.recording import open_tape
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from diloco_lab.simulator.replay import ReplayedRounds

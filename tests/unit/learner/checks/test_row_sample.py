@@ -51,7 +51,7 @@ def refusals(dataset: Callable[[int], Any], names: tuple[str, str] = ("a", "b"),
         member = members.by_name[name] = Member(name, number + 1, joined_at=0.0, heard_at=0.0)
         sample = sample_rows(dataset(number), SimpleNamespace(num_workers=0))
         assert sample is not None
-        difference = check.check(member, sample, members, shares_epochs=epochs)
+        difference = check.check(member, sample, members, shares_job=epochs)
     return difference and [each.name for each in difference.refused]
 
 

@@ -1,8 +1,8 @@
 """How a run counts its global steps, and the decision that all learners are out of data.
 
 A global step is one optimizer step of the *pacer*, a learner of typical speed. Counting is exact for any step time and
-any pause, which a clock is not. Rounds are still scheduled by time. A run of epochs over shared data has no pacer,
-because it counts the rows of all learners instead (shared_epochs.py).
+any pause, which a clock is not. Rounds are still scheduled by time. A run whose learners share a job has no pacer,
+because it counts the work of all learners instead (division.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Divides the batches of any sampler among the learners: packed, grouped by length, weighted, or the script's own.
 
-All learners list an epoch's batches with the same seed. The run assigns them positions, one for each row of the epoch,
+All learners list an epoch's batches with the same seed. The run leases them positions, one for each row of the epoch,
 and the learner with a batch's first position trains on the whole batch. For example, with 10 rows in 4 batches, the
 batches start at the positions 0, 3, 5 and 8, whichever rows they contain. The holder of 4 to 9 gets the last two.
 """
@@ -20,8 +20,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..learner.state.row_queue import Drawn, RowQueue
-from .batches import SEEDS, samplers_of
+from ..state.row_queue import Drawn
+from ..state.work import Work
+from .loaders import SEEDS, samplers_of
 
 MAX_INDICES = 5_000_000
 """Larger epochs are not listed. An index takes about 40 bytes, and two epochs are kept."""
@@ -31,14 +32,14 @@ for longer than one part. Rotating the epoch would be simpler, but at an unlucky
 
 
 class SharedBatches:
-    """Replaces a loader's batch sampler, and yields those of its batches that the run has assigned to this learner.
+    """Replaces a loader's batch sampler, and yields those of its batches that the run has leased to this learner.
 
     One iteration is as long as one of the original, whose attributes remain accessible. Call count_trained() before
     each Session.step().
 
     Args:
         original: The loader's outermost sampler, which is already split among the learner's ranks. It has a length.
-        queue: The learner's assigned positions.
+        work: The learner's leased positions.
         positions: The number of positions in an epoch.
         run_seed: Seeds the order that all learners share.
 
@@ -48,9 +49,9 @@ class SharedBatches:
             before iterating, to the same value on all learners.
     """
 
-    def __init__(self, original: Any, queue: RowQueue, positions: int, run_seed: int) -> None:
+    def __init__(self, original: Any, work: Work, positions: int, run_seed: int) -> None:
         self._original = original
-        self._queue = queue
+        self._work = work
         self._positions = positions
         self._run_seed = run_seed
         self.reorders_epochs = False
@@ -58,26 +59,28 @@ class SharedBatches:
         self._chain = [original, *samplers_of(original)]
         self._block = max(getattr(each, "repeat_count", 1) for each in self._chain)
         """Consecutive batches that must stay together. GRPO generates once for each such block of TRL's sampler."""
-        self._batches = lru_cache(maxsize=2)(self._list)  # around the end of an epoch, an assignment can span two
+        self._batches = lru_cache(maxsize=2)(self._list)  # around the end of an epoch, a lease can span two
         self._pending: deque[int] = deque()
         """The number of positions in each batch that the loader has read, but no step has trained on."""
-        self._trained_batches = self._spare_blocks = self._epoch = 0
+        self._trained_batches = 0
+        self._spare_blocks = 0
+        self._epoch = 0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._original, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the original sampler instead, because a copy cannot share the assigned positions."""
+        """Pickle the original sampler instead, because a copy cannot share the leased positions."""
         return copy, (self._original,)
 
     def __len__(self) -> int:
         return self._length
 
     def __iter__(self) -> Iterator[Any]:
-        return islice(self._assigned_batches(), self._length)
+        return islice(self._leased_batches(), self._length)
 
     def set_epoch(self, epoch: int) -> None:
-        """Do nothing, because the assigned positions determine the epoch."""
+        """Do nothing, because the leased positions determine the epoch."""
 
     def checksum(self) -> int | None:
         """Return a checksum of the first epoch, or None if the sampler does not give the same batches twice."""
@@ -87,16 +90,16 @@ class SharedBatches:
     def count_trained(self, batches: int) -> None:
         """Record that the current optimizer step has trained on this many of the loader's batches."""
         self._trained_batches += batches
-        if self._pending:  # otherwise, the trainer reads another loader, and the queue estimates the step's rows
-            self._queue.add_step_rows(sum(self._pending.popleft() for _ in range(min(batches, len(self._pending)))))
+        if self._pending:  # otherwise, the trainer reads another loader, and the session estimates the step's rows
+            self._work.add_step_rows(sum(self._pending.popleft() for _ in range(min(batches, len(self._pending)))))
 
     @property
     def is_between_blocks(self) -> bool:
         """Whether the trainer may end its epoch now, without cutting a block of batches."""
         return self._trained_batches % self._block == 0
 
-    def _assigned_batches(self) -> Iterator[Any]:
-        drawn = self._queue.new_iteration(follows_epoch=False)
+    def _leased_batches(self) -> Iterator[Any]:
+        drawn = self._work.new_iteration(follows_epoch=False)
         pending = deque[int]()
         while True:
             batches, positions = self._draw(drawn)
@@ -109,11 +112,11 @@ class SharedBatches:
         """Draw positions up to the start of the second block. Return the first block, and the number of positions."""
         batches: list[Any] = []
         count = 0
-        while (position := self._queue.peek(drawn)) is not None:
+        while (position := self._work.next_position(drawn)) is not None:
             starting = self._starting_at(position)
             if batches and starting:
                 break
-            self._queue.draw(drawn)
+            self._work.draw(drawn)
             batches = batches or starting
             count = count + 1
         return batches or self._spare_block(), count
@@ -131,7 +134,7 @@ class SharedBatches:
         """Return a random block for a learner without positions, so that it never waits. Its ranks pick the same."""
         self._spare_blocks += 1
         batches = self._batches(self._epoch)
-        generator = random.Random(f"{self._queue.trained} {self._spare_blocks}")
+        generator = random.Random(f"{self._work.table.trained} {self._spare_blocks}")
         start = generator.randrange(len(batches) // self._block) * self._block
         return batches[start : start + self._block]
 

@@ -1,0 +1,123 @@
+"""Tells a script how long its run is, and warns if its job, its loader or its schedule does not fit that."""
+
+from __future__ import annotations
+
+import math
+
+from ...common.config import ENDLESS_STEPS, RunSettings
+from ...common.data.job import Job
+from ...common.data.plan import MOST_STEPS, SharedJob, describe_steps
+from ...common.durations import format_duration
+from ...common.log import get_logger
+from ...common.net.messages import SyncerHeartbeat
+from ..state.identity import Identity
+from ..state.work import Work
+from .model_warnings import ModelWarnings
+
+log = get_logger("learner")
+
+STALE_STEPS = 4
+"""A script that has not called Session.learning_rate() for more steps than this gets a warning about its schedule."""
+_NOT_SCALED = (
+    "the learning rate does not follow the run. Each learner takes only part of the script's steps, so a schedule that "
+    "counts its own steps or epochs is cut off before it has decayed, and the model can be worse than one machine's. "
+    "Call session.learning_rate() for every step, or keep the script's step count with --steps {}"
+)
+_MISCOUNTED = (
+    "the job implies {:.4g} rows per step, but the loader draws a very different number, so the run's length and its "
+    "passes are wrong; the job's batch_size must be the rows of one optimizer step, over all ranks and micro-batches"
+)
+
+
+class JobCheck:
+    """Warns, once each, if a script's learning rate does not follow a shared job, or its batch is not the declared one.
+
+    Attributes:
+        rate_set_at: The learner's step count when the script last called Session.learning_rate().
+    """
+
+    def __init__(self, warnings: ModelWarnings, *, is_first_rank: bool) -> None:
+        self.rate_set_at = 0
+        self._warnings = warnings
+        self._checks_count = is_first_rank
+        self._checks_rate = is_first_rank
+
+    def check(self, work: Work, steps: int) -> None:
+        """Log any warnings that are due. Call it after each step, with this learner's step count."""
+        if self._checks_count and work.is_miscounted:
+            self._checks_count = False
+            self._warnings.warn("rows_miscounted", _MISCOUNTED.format(work.step_work))
+        job, _, quota, _ = work.orders
+        if job is None or quota is None or not (self._checks_rate and work.has_peers and steps > STALE_STEPS):
+            return
+        self._checks_rate = False
+        keeps_most_steps = work.divides_batch and quota.batch_fraction >= MOST_STEPS * work.batch_share
+        if steps - self.rate_set_at > STALE_STEPS and not (keeps_most_steps or job.keeps_steps):
+            self._warnings.warn("lr_not_scaled", _NOT_SCALED.format(job.steps))
+
+
+def announce_length(me: Identity, heartbeat: SyncerHeartbeat, settings: RunSettings, warnings: ModelWarnings) -> None:
+    """Log the run's length, with a warning if the script implies a different one."""
+    learner = me.name
+    job = me.script.job
+    own = job.total_steps
+    learners = max(1, heartbeat.initial_learners)
+    if (budget := heartbeat.time_budget) is not None and not heartbeat.model_hash:
+        left = format_duration(max(0.0, budget.max_seconds - budget.used_seconds))
+        log.info("time_limit", learner=learner, message=f"the run ends within {left}, even if it has steps left")
+    if heartbeat.job is not None:
+        message = heartbeat.job.describe(learners, settings.compensation)
+        log.info("run_length", learner=learner, steps=heartbeat.steps, message=message)
+        _compare_jobs(warnings, me, heartbeat.job, is_built_in=bool(me.data_hash and heartbeat.task))
+    elif own:
+        # A job in epochs that the run does not share suggests that the other hashes differ.
+        shared_data = me.shares_data and not (me.data_hash and job.epochs)
+        passes = heartbeat.steps * job.epochs_per_step * (learners if shared_data else 1)
+        message = describe_steps(heartbeat.steps, learners, passes, shared_data=shared_data)
+        log.info("run_length", learner=learner, steps=heartbeat.steps, message=message)
+        if own < heartbeat.steps and not shared_data:
+            message = (
+                f"this script implies {own} global steps, but the run has {heartbeat.steps}, usually because a site "
+                "with more data set its length; this learner should repeat its data until the end, and a schedule that "
+                "follows the run's progress is stretched"
+            )
+            log.info("schedule_scaled", learner=learner, message=message)
+        elif own not in (heartbeat.steps, ENDLESS_STEPS):
+            message = (
+                f"this script implies {own} global steps, but the run has {heartbeat.steps}; the run's length "
+                "applies, and a schedule that follows the run's progress is scaled to it"
+            )
+            log.warning("length_differs", learner=learner, message=message)
+    elif job.epochs and heartbeat.steps == RunSettings.steps:  # any other length was chosen by the user
+        message = (
+            f"the number of steps in an epoch is unknown, so the run ends after {heartbeat.steps} global steps, or "
+            "earlier if all learners are out of data; to change that, give the script or the run (--steps) a length "
+            "in steps"
+        )
+        warnings.warn("length_unknown", message)
+
+
+def _compare_jobs(warnings: ModelWarnings, me: Identity, shared: SharedJob, *, is_built_in: bool) -> None:
+    job: Job = me.script.job
+    epochs = job.total_steps * (job.epochs_per_step or shared.epochs / shared.steps)
+    if me.shares_data and shared.dataset_size and job.dataset_size not in (None, shared.dataset_size):
+        if is_built_in:  # the syncer sends a notice, whose advice is not about scripts
+            return
+        message = (
+            f"this learner's dataset has {job.dataset_size} rows, but the run's has {shared.dataset_size}, so this "
+            "learner's steps are merged but do not shorten the run; give all learners the same data, use --steps, or "
+            "pass --private-data (shared_data=False) to all of them"
+        )
+        warnings.warn("dataset_size_differs", message)
+    elif not shared.has_epochs:
+        if job.total_steps not in (0, shared.steps):
+            message = (
+                f"this script has {job.total_steps} steps, but the run has {shared.steps}; the run's length applies"
+            )
+            warnings.warn("length_differs", message)
+    elif epochs and not math.isclose(epochs, shared.epochs, rel_tol=0.01):
+        message = (
+            f"this script implies {epochs:.4g} epochs, but the run has {shared.epochs:.4g}; the run's length applies, "
+            "and a schedule that follows the run's progress is scaled to it"
+        )
+        warnings.warn("epochs_differ", message)

@@ -1,0 +1,303 @@
+"""Makes a script's data loader read what the run leases to this learner. Session.steps() and the adapters use it.
+
+the loader reads                               it becomes                            see
+a map-style dataset, shuffled                  a table of rows                       sampler.py
+a map-style dataset, with any other sampler    a table of that sampler's batches     batch_sampler.py
+`Shards`, or any other stream                  a corpus of shards                    streams.py, reader.py
+anything else                                  nothing; it only gets another seed    loaders.py
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence, Sized
+from contextlib import ExitStack
+from copy import copy
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+from torch import distributed
+from torch.utils.data import DataLoader, DistributedSampler
+
+from ...common.config import RunSettings
+from ...common.errors import SettingError
+from ..checks.model_warnings import ModelWarnings
+from ..checks.row_sample import sample_rows
+from ..net.link import SessionLink
+from ..state.lockstep import Lockstep
+from ..step_recorder import StepRecorder
+from . import loaders, streams
+from .batch_sampler import SharedBatches
+from .reader import ShardReader, Source
+from .sampler import RunSampler
+from .shards import Shards
+
+T = TypeVar("T")
+_NAMELESS = (
+    "the run remembers a private site's place in its shards by the learner's name, and this one has a random name, so "
+    "each restart would read them from the start; give it a fixed one with --name, DILOCO_NAME or join(name=)"
+)
+
+
+class Feed:
+    """Divides a learner's training data with those of the others. All ranks must make the same calls.
+
+    Attributes:
+        work: The learner's part of the job.
+        is_divided: Whether the run decides what the current loader reads.
+        has_fixed_name: Whether the learner has the same name after a restart.
+    """
+
+    def __init__(
+        self,
+        link: SessionLink,
+        lockstep: Lockstep,
+        recorder: StepRecorder,
+        warnings: ModelWarnings,
+        settings: RunSettings,
+    ) -> None:
+        self.work = link.mailbox.work
+        self.is_divided = False
+        self.has_fixed_name = True
+        self._link = link
+        self._lockstep = lockstep
+        self._recorder = recorder
+        self._warnings = warnings
+        self._settings = settings
+        self._seed = link.me.incarnation % loaders.SEEDS
+        self._shared_batches: SharedBatches | None = None
+        self._has_compared_rows = False
+
+    def read(self, loader: Iterable[T], cleanup: ExitStack, max_passes: int | None) -> Iterator[list[T]]:
+        """Yield the micro-batches of each step, for Session.steps(). `cleanup` restores the loader."""
+        rows = loaders.count_rows([loader])
+        is_table = rows is not None and not loaders.is_stream(loader)
+        if is_table:
+            self.check_table(rows or 0)
+            self.compare_rows(loader.dataset, loader)  # type: ignore[attr-defined]
+        loaders.reseed_workers(loader, self._seed)
+        if not self.divide(loader, cleanup, accumulation=self.work.job.accumulation, max_passes=max_passes):
+            loaders.reseed_order(loader, self._seed)
+        counts_passes = self.is_divided and not is_table  # its reader knows the passes of the whole run
+        epochs = loaders.read_epochs(loader, None if counts_passes else max_passes)
+        for micro_batches in loaders.group_steps(epochs, partial(self.work.size_step, 0), spans_epochs=not is_table):
+            self.count_batches(len(micro_batches))
+            yield micro_batches
+
+    def divide(
+        self,
+        loader: Any,
+        cleanup: ExitStack,
+        *,
+        accumulation: int,
+        max_passes: int | None = None,
+        prefetched: Sequence[Any] = (),
+        skips_trained: bool = True,
+    ) -> bool:
+        """Until `cleanup` closes, make `loader` read this learner's part of its data. Returns whether that worked.
+
+        Args:
+            loader: The only source of the script's training batches.
+            cleanup: Restores the loader.
+            accumulation: The micro-batches in a step of the script alone.
+            max_passes: The script's limit on its passes over a stream, if it has one.
+            prefetched: The batches that a trainer has already read from the loader, and is about to discard.
+            skips_trained: Whether a run that starts from a checkpoint skips the part of a stream that it has read.
+
+        Raises:
+            SettingError: The loader reads `Shards` that are not the run's.
+        """
+        self._shared_batches = None
+        if not loaders.can_share_stream(loader):
+            self.is_divided = self._divide_table(loader, cleanup)
+        elif self._link.me.shares_data or loaders.shards_of(loader) is not None:
+            self._divide_stream(loader, cleanup, accumulation, max_passes, prefetched, skips_trained=skips_trained)
+            self.is_divided = True
+        return self.is_divided
+
+    def count_batches(self, count: int) -> None:
+        """Record that the current step trains on this many more of the loader's batches."""
+        if self._shared_batches is not None:
+            self._shared_batches.count_trained(count)
+
+    @property
+    def may_end_epoch(self) -> bool:
+        """Whether the script can drop the rest of its loader's batches now, which returns their rows to the lease."""
+        return self._shared_batches is None or self._shared_batches.is_between_blocks
+
+    def declare_micro_batches(self, per_epoch: int) -> None:
+        """Declare the micro-batches in an epoch, so that shares of the batch allow for its short last step."""
+        self.work.mean_accumulation = per_epoch / math.ceil(per_epoch / self.work.job.accumulation)
+
+    def compare_rows(self, dataset: Sized, loader: object = None) -> None:
+        """Send the run the fingerprints of a few rows, unless they are private. Only the first call has an effect.
+
+        Args:
+            dataset: A map-style training set.
+            loader: The loader that reads it, if known.
+        """
+        if self._has_compared_rows or not self._link.me.shares_data:
+            return
+        self._has_compared_rows = True
+        began_at = self._link.now()
+        if (sample := sample_rows(dataset, loader)) is not None:
+            self._link.mailbox.metrics.put_row_sample(sample)
+            self._link.wake()
+        self._recorder.timer.leave_out_wait(self._link.now() - began_at)
+
+    # --- tables ------------------------------------------------------------------------------------------------------
+    def check_table(self, rows: int) -> None:
+        """Raise SettingError if the dataset is empty, or if the learners share a job that does not describe it."""
+        if not rows:
+            raise SettingError("the dataset is empty, so it has no rows to train on")
+        job = self.work.job
+        is_described = rows == job.dataset_size and job.epochs_per_step > 0
+        if self.work.orders.job is not None and self._link.me.shares_data and not is_described:
+            raise SettingError(
+                f"the learners share the job, and need the size of its dataset to divide the rows; give the Job "
+                f"dataset_size={rows}, and the rows of one optimizer step as batch_size"
+            )
+
+    def sampler(self, dataset: Sized, *, split_ranks: bool) -> RunSampler:
+        """See Session.sampler()."""
+        self.compare_rows(dataset)
+        return RunSampler(
+            len(dataset),
+            self.work if self._table_size(len(dataset)) == len(dataset) else None,
+            run_seed=self._settings.seed,
+            own_seed=self._seed,
+            rank=self._lockstep.data_rank if split_ranks else 0,
+            world_size=self._lockstep.data_world_size if split_ranks else 1,
+        )
+
+    def _table_size(self, rows: int | None) -> int:
+        """Return the positions in an epoch of a dataset of this length, or 0 if the run does not lease them."""
+        return self.work.table_size if self._link.me.shares_data and rows == self.work.job.dataset_size else 0
+
+    def _divide_table(self, loader: Any, cleanup: ExitStack) -> bool:
+        positions = self._table_size(loaders.count_rows([loader]))
+        if not (
+            positions and (self._replace_sampler(loader, cleanup) or self._list_batches(loader, positions, cleanup))
+        ):
+            return False
+        loaders.limit_prefetch(loader, cleanup)
+        self.declare_micro_batches(len(loader))
+        return True
+
+    def _replace_sampler(self, loader: Any, cleanup: ExitStack) -> bool:
+        """Replace a sampler that only shuffles. Unlike listed batches, this is exact for unequal batch sizes."""
+        batches = loaders.plain_batch_sampler(loader, self._lockstep.data_world_size)
+        if batches is None:
+            return False
+        sampler = self.sampler(loader.dataset, split_ranks=isinstance(batches.sampler, DistributedSampler))
+        if sampler.is_shared:
+            cleanup.callback(setattr, batches, "sampler", batches.sampler)
+            batches.sampler = sampler
+        return sampler.is_shared
+
+    def _list_batches(self, loader: Any, positions: int, cleanup: ExitStack) -> bool:
+        """Make the loader read the leased part of its own sampler's batches, if their order is repeatable."""
+        base = loaders.unwrap(loader)
+        if any(isinstance(each, RunSampler) for each in loaders.samplers_of(base)):
+            return True  # the script has called Session.sampler() itself
+        if loaders.is_dispatched(loader) or not loaders.can_list(base):
+            return False
+        name = "sampler" if base.batch_sampler is None else "batch_sampler"
+        original = getattr(base, name)
+        shared = SharedBatches(original, self.work, positions, self._settings.seed)
+        shared.reorders_epochs = self._initial_learners() > 1
+        lengths, checksums = map(set, zip(*self._gather((len(shared), shared.checksum())), strict=True))
+        # Ranks that differ only by their random seeds would all get the same batches.
+        is_split_evenly = len(lengths) == 1 and len(checksums) == self._lockstep.data_world_size
+        if None in checksums or not is_split_evenly:
+            return False
+        cleanup.callback(vars(base).update, {name: original})
+        vars(base)[name] = self._shared_batches = shared  # DataLoader forbids an ordinary assignment
+        return True
+
+    # --- streams -----------------------------------------------------------------------------------------------------
+    def _divide_stream(
+        self,
+        loader: Any,
+        cleanup: ExitStack,
+        accumulation: int,
+        max_passes: int | None,
+        prefetched: Sequence[Any],
+        *,
+        skips_trained: bool,
+    ) -> None:
+        if self.work.shard_queues:
+            raise SettingError("a session reads one stream; call steps() once, or join the streams into one loader")
+        lockstep = self._lockstep
+        learners = self._initial_learners()
+        step_batches = accumulation * (1 if getattr(loader, "split_batches", False) else lockstep.data_world_size)
+        if loaders.is_dispatched(loader):
+            if lockstep.group is not None and lockstep.group.rank() > 0:
+                return
+            lockstep = Lockstep(self._link.mailbox)
+        base = loaders.unwrap(loader)
+        original = copy(base)
+        shards = loaders.shards_of(base)
+        files = streams.count_files(original) if shards is None and lockstep.group is None else 1
+
+        if shards is not None:
+            source = self._source_of_shards(original, shards, lockstep, learners, step_batches)
+        elif files > 1:
+            resumes = skips_trained and self._settings.start_step > 0
+            source = streams.source_of_files(original, files, learners=learners, resumes=resumes)
+        else:
+            source = streams.source_of_batches(original, prefetched)
+            if lockstep.group is not None:  # each rank has a stream of its own, and all read the same positions
+                key = streams.checksum_of(self._gather(source.corpus.key))
+                source = replace(source, corpus=source.corpus._replace(key=key))
+                step_batches = accumulation
+        source = replace(source, max_passes=max_passes)
+
+        reader = ShardReader(source, self._link, lockstep, self._recorder.timer, self._warnings)
+        cleanup.callback(reader.close)
+        corpus = reader.open()
+        if shards is not None:
+            streams.check_same_shards(source.corpus, corpus)
+        shared = self.work.orders.job
+        trained_steps = round((shared or self._settings).steps * self._settings.start_step / self._settings.steps)
+        batch_rows = source.items_per_batch * source.corpus.item_rows
+        reader.start(trained_steps * step_batches * batch_rows if skips_trained else 0)
+
+        # DataLoader forbids ordinary assignments. A subclass's own __iter__() still gets to process the batches.
+        reads_rows = streams.reads_rows(base) and (shards is not None or files > 1)
+        cleanup.callback(vars(base).pop, "_get_iterator")
+        vars(base)["_get_iterator"] = partial(streams.read_epoch, reader, original, reads_rows=reads_rows)
+        if isinstance(base, DataLoader):
+            cleanup.callback(vars(base).update, persistent_workers=base.persistent_workers)
+            vars(original).update(persistent_workers=False)
+            vars(base).update(persistent_workers=False, _iterator=None)
+
+    def _source_of_shards(
+        self, loader: Any, shards: Shards[Any], lockstep: Lockstep, learners: int, step_batches: int
+    ) -> Source[Any]:
+        me = self._link.me
+        if not (me.shares_data or self.has_fixed_name):
+            raise SettingError(_NAMELESS)
+        source = streams.source_of_shards(
+            loader,
+            shards,
+            key=streams.checksum_of(me.data_hash if me.shares_data else (me.name, me.data_hash)),
+            job_batches=(self.work.job.total_steps or self._settings.steps) * step_batches,
+            max_readers=shards.count // (lockstep.data_world_size * (learners if me.shares_data else 1)),
+        )
+        probes = streams.probe(shards) if me.shares_data else ()
+        first_reader = lockstep.data_rank * source.readers
+        return replace(source, corpus=source.corpus._replace(probes=probes), first_reader=first_reader)
+
+    def _gather(self, value: T) -> list[T]:
+        """Return the `value` of each of the learner's ranks, in their order."""
+        values = [value]
+        if (group := self._lockstep.group) is not None:
+            values *= group.size()
+            distributed.all_gather_object(values, value, group)
+        return values
+
+    def _initial_learners(self) -> int:
+        heartbeat = self._link.mailbox.heartbeat  # only the first rank has one
+        return max(1, *self._gather(heartbeat.initial_learners if heartbeat else 0))

@@ -1,0 +1,190 @@
+"""Inspects a script's data loader, reseeds it, and groups its batches into steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from itertools import chain, count, islice
+from typing import Any, TypeVar
+
+import torch
+from torch import distributed
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
+
+from ...common.errors import SettingError
+from .shards import Shards
+
+T = TypeVar("T")
+SEEDS = 2**32
+MAX_INDICES = 5_000_000
+"""The batches of larger epochs are not listed. An index takes about 40 bytes, and two epochs are kept."""
+PREFETCHED_BATCHES = 8
+"""Most batches that a loader's workers together may prefetch from a table's lease; at least two per worker."""
+NO_BATCHES = "the loader has no batches; check the data's path, and that it holds at least one whole batch"
+
+
+def check_passes(max_passes: object) -> None:
+    if max_passes is not None and not (isinstance(max_passes, int) and max_passes >= 1):
+        raise SettingError(f"max_passes must be a whole number above 0, or None, not {max_passes!r}")
+
+
+def read_epochs(loader: Iterable[T], max_passes: int | None) -> Iterator[Iterator[T]]:
+    """Yield an iterator over each epoch of a loader, until one is empty, as the second of a generator is.
+
+    A stream from `datasets` continues from the epoch that it has.
+    """
+    stream = loader.dataset if is_datasets_stream(loader) else None  # type: ignore[attr-defined]
+    first_epoch = getattr(stream, "epoch", 0)
+    for epoch in count() if max_passes is None else range(max_passes):
+        for each in (stream, *samplers_of(loader)):
+            if each is not None and hasattr(each, "set_epoch"):
+                each.set_epoch(first_epoch + epoch)
+        batches = iter(loader)
+        first = list(islice(batches, 1))
+        if not first:
+            return
+        yield chain(first, batches)
+
+
+def group_steps(epochs: Iterable[Iterator[T]], size: Callable[[], int], *, spans_epochs: bool) -> Iterator[list[T]]:
+    """Yield lists of `size()` micro-batches. Unless a step `spans_epochs`, each epoch may end with a shorter one."""
+    for batches in [chain.from_iterable(epochs)] if spans_epochs else epochs:
+        while micro_batches := list(islice(batches, size())):
+            yield micro_batches
+
+
+def unwrap(loader: Any) -> Any:
+    """Return the DataLoader inside Accelerate's wrapper, or else `loader` itself."""
+    return getattr(loader, "base_dataloader", loader)
+
+
+def is_dispatched(loader: Any) -> bool:
+    """Whether the loader is Accelerate's, and the first rank reads the batches of all."""
+    return type(loader).__name__ == "DataLoaderDispatcher"
+
+
+def shards_of(loader: Any) -> Shards[Any] | None:
+    dataset = loader if isinstance(loader, Shards) else getattr(unwrap(loader), "dataset", None)
+    return dataset if isinstance(dataset, Shards) else None
+
+
+def is_stream(loader: Any) -> bool:
+    return isinstance(loader, IterableDataset) or isinstance(getattr(loader, "dataset", None), IterableDataset)
+
+
+def can_share_stream(loader: Any) -> bool:
+    """Whether the loader reads a stream in a fixed order, and does not restore a position of its own."""
+    base = unwrap(loader)
+    if isinstance(base, Shards):
+        return True
+    if not (isinstance(base, DataLoader) and isinstance(base.dataset, IterableDataset)):
+        return False
+    return not hasattr(base, "state_dict") and getattr(base, "in_order", True)
+
+
+def can_share_rows(loader: Any) -> bool:
+    """Whether the run can probably lease the rows of this loader, as far as that is known before joining."""
+    if can_share_stream(loader):
+        return True
+    base = unwrap(loader)
+    world_size = distributed.get_world_size() if distributed.is_initialized() else 1
+    return bool(count_rows([loader])) and (plain_batch_sampler(loader, world_size) is not None or can_list(base))
+
+
+def can_list(loader: Any) -> bool:
+    """Whether a loader yields just its sampler's batches, in order, and an epoch of them fits in memory."""
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return False
+    if hasattr(loader, "state_dict") or not getattr(loader, "in_order", True):
+        return False
+    try:
+        indices = len(loader) * (getattr(loader.batch_sampler, "batch_size", None) or 1)
+    except TypeError:  # the sampler has no length
+        return False
+    return max(indices, count_rows([loader]) or 0) <= MAX_INDICES
+
+
+def reseed_workers(loader: Any, seed: int) -> None:
+    """Add `seed` to the seed of a data loader's future workers, so that learners augment their rows differently."""
+    if isinstance(of_workers := getattr(loader, "generator", None), torch.Generator):
+        of_workers.manual_seed((of_workers.initial_seed() + seed) % SEEDS)
+
+
+def reseed_order(loader: Any, seed: int) -> bool:
+    """Add `seed` to the seeds of a loader whose rows the run does not lease. Return whether its order changes."""
+    if is_datasets_stream(loader):
+        loader.dataset.set_epoch(seed)
+        return True
+    shuffles = False
+    for sampler in {id(each): each for each in samplers_of(loader)}.values():
+        for name in ("seed", "initial_seed"):  # of DistributedSampler, and of accelerate's SeedableRandomSampler
+            if isinstance(own := getattr(sampler, name, None), int):
+                setattr(sampler, name, (own + seed) % SEEDS)
+                shuffles = True
+        if getattr(sampler, "generator", ...) is None:  # a resumed Trainer would restore the global generator
+            sampler.generator = torch.Generator().manual_seed(torch.initial_seed())
+        if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+            generator.manual_seed((generator.initial_seed() + seed) % SEEDS)
+            shuffles = True
+    return shuffles
+
+
+def plain_batch_sampler(loader: Any, world_size: int) -> BatchSampler | None:
+    """Return the loader's BatchSampler if the learner's `world_size` ranks visit each row once, in a random order.
+
+    Return None for any other sampler, including a subclass, because the script may depend on its order.
+    """
+    candidates = {each for each in samplers_of(loader) if type(each) is BatchSampler}
+    if len(candidates) != 1:
+        return None
+    (batches,) = candidates
+    sampler: Any = batches.sampler
+    if type(sampler) is DistributedSampler:
+        shuffles = sampler.shuffle and not sampler.drop_last
+        rows = len(sampler.dataset)  # type: ignore[arg-type]
+        is_split = sampler.num_replicas == world_size
+    elif type(sampler) is RandomSampler or type(sampler).__name__ == "SeedableRandomSampler":
+        shuffles = not sampler.replacement
+        rows = len(sampler)
+        is_split = world_size == 1 or type(loader).__module__.startswith("accelerate.")
+    else:
+        return None
+    return batches if shuffles and is_split and rows == count_rows([loader]) else None
+
+
+def is_datasets_stream(loader: Any) -> bool:
+    """Whether the loader reads a datasets.IterableDataset, whose epoch seeds its shard order and shuffle buffer."""
+    dataset = getattr(loader, "dataset", None)
+    return type(dataset).__module__.startswith("datasets.") and hasattr(dataset, "set_epoch")
+
+
+def samplers_of(owner: Any) -> Iterator[Any]:
+    """Yield the samplers that a loader or a sampler wraps, outermost first."""
+    wrapped = [getattr(owner, name, None) for name in ("sampler", "batch_sampler")]
+    for name in ("samplers", "batch_samplers"):  # one for each dataset, as in sentence-transformers
+        if isinstance(several := getattr(owner, name, None), list | tuple):
+            wrapped += several
+    for sampler in wrapped:
+        if sampler is not None:
+            yield sampler
+            yield from samplers_of(sampler)
+
+
+def count_rows(loaders: Iterable[Any]) -> int | None:
+    """Return the total length of the loaders' datasets, or None if any length is unknown."""
+    try:
+        return sum(len(loader.dataset) for loader in loaders) or None
+    except (AttributeError, TypeError, NotImplementedError):  # a stream, or a loader without a dataset
+        return None
+
+
+def limit_prefetch(loader: Any, cleanup: ExitStack) -> None:
+    """Until `cleanup` closes, keep a loader's workers from reading far ahead, as axolotl's do by 256 batches.
+
+    A loader that reads beyond the rows leased to this learner gets rows that do not count toward the run's progress.
+    """
+    loader = unwrap(loader)
+    workers = getattr(loader, "num_workers", 0)
+    if workers and loader.prefetch_factor > (limit := max(2, PREFETCHED_BATCHES // workers)):
+        cleanup.callback(setattr, loader, "prefetch_factor", loader.prefetch_factor)
+        loader.prefetch_factor = limit

@@ -1,0 +1,354 @@
+"""Turns the learners' reports into their assignments: a part of the shared job, and a lease of rows. No I/O.
+
+This module decides who takes part. syncer/data/ has the decisions themselves, and docs/method/data.md the design.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Any
+
+from ...common.config import Compensation
+from ...common.data.corpus import MAX_READERS, Assignment, Corpus, DataReport, Lease, ReadCounts
+from ...common.data.job import table_size
+from ...common.data.plan import Quota, SharedJob
+from ...common.data.ranges import Range
+from ...common.net.messages import MAX_COUNT, Who
+from ..data.allocator import Allocator, Demand
+from ..data.progress import JobProgress, Pace
+from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
+from .pacing import ABSENT_LEARNER_SECONDS
+
+LEASE_SECONDS = 60.0
+LEASE_STEPS = 128
+"""A lease lasts for LEASE_SECONDS or LEASE_STEPS typical steps, whichever is longer: enough for a syncer restart and
+for prefetching."""
+EXPIRY_SECONDS = 10.0
+EXPIRY_STEPS = 32
+"""A learner's work may go to others once it has made no progress for EXPIRY_SECONDS or EXPIRY_STEPS typical steps,
+whichever is longer."""
+UNTIMED_STEP_SECONDS = 1.0
+UNTIMED_STEP_ROWS = 4.0
+"""The time and, for shards, the size that are assumed of a step until one is measured. A faster reader asks for more."""
+MAX_UNUSED_CORPORA = 64
+"""Limits the stored state. A random stream has a new identity after each restart of its learner."""
+
+
+@dataclass
+class _Worker:
+    """What has been counted of one learner process, and what it was given."""
+
+    advanced_at: float
+    """When the learner last made progress, or was ready to but had no work."""
+    counted_steps: float = 0.0
+    counts: ReadCounts = ReadCounts()
+    quota: Quota | None = None
+    corpus: Corpus | None = None
+    is_suspended: bool = False
+    report: DataReport | None = None
+    """The latest report that has been applied."""
+
+
+class Division:
+    """Divides the run's job, if the learners share it, and each corpus that they read.
+
+    Attributes:
+        progress: The shared job, or None if each learner takes all of the run's steps.
+        allocators: One for each corpus, by its key. Learners with different data have different ones.
+        refills: Increases when a learner gets work that must be announced at once.
+    """
+
+    def __init__(self) -> None:
+        self.progress: JobProgress | None = None
+        self.allocators: dict[int, Allocator] = {}
+        self.refills = 0
+        self._workers: dict[Who, _Worker] = {}
+        self._initial_learners = 1
+        self._site = SHARED_SITE
+        """The first learner's `Member.site`, which identifies the job's dataset if that learner gave a hash."""
+
+    def share_job(self, job: SharedJob, learners: int, compensation: Compensation, start: Fraction, site: str) -> None:
+        """Make the run's `learners` first learners, and all later ones, share what is left of `job` after `start`."""
+        self.progress = JobProgress(job, compensation, start)
+        self._initial_learners = learners
+        self._site = site
+        if job.table_size:
+            table = _table(site, job.table_size)
+            self.allocators[table.key] = Allocator(table, first_position=int(self.progress.done))
+
+    @property
+    def counts(self) -> ReadCounts:
+        return ReadCounts.total(*(allocator.counts for allocator in self.allocators.values()))
+
+    @property
+    def streams(self) -> list[Allocator]:
+        """The allocators of all corpora other than tables."""
+        return [allocator for allocator in self.allocators.values() if not allocator.corpus.is_table]
+
+    def has_job_data(self, member: Member) -> bool:
+        """Whether a learner trains on the data of the shared job, as far as its size and its hash tell."""
+        size = self.progress.job.dataset_size if self.progress else 0
+        has_other_size = size and member.dataset_size not in (0, size)
+        has_other_hash = self._site != SHARED_SITE and member.site not in (SHARED_SITE, self._site)
+        return not (has_other_size or has_other_hash or member.site.startswith(PRIVATE_SITE))
+
+    def update(self, members: Membership, quorum: int, steps_left: int, returning: Collection[str], now: float) -> None:
+        """Count the work in the learners' latest heartbeats, and then adjust their assignments.
+
+        Args:
+            members: The run's members.
+            quorum: Below this many learners nothing is merged, so no work is assigned.
+            steps_left: The global steps until the run ends.
+            returning: The learners that have not reconnected to a restarted syncer yet. They keep their assignments.
+            now: The time in seconds.
+        """
+        if returning:
+            return
+        everyone = list(members.by_name.values())
+        self._workers = {each.who: self._workers.get(each.who) or _Worker(advanced_at=now) for each in everyone}
+        self._count_work(everyone, now)
+
+        has_quorum = len(members.staying()) >= quorum
+        working = [member for member in everyone if member.wants_rows and has_quorum]
+        step_seconds = members.typical_step_seconds() or UNTIMED_STEP_SECONDS
+        expired_before = now - max(EXPIRY_SECONDS, EXPIRY_STEPS * step_seconds)
+        active = {m.who for m in working if m.state == "live" and self._workers[m.who].advanced_at >= expired_before}
+        for member in everyone:
+            self._workers[member.who].is_suspended = member.is_present and (member.is_excluded or not has_quorum)
+
+        self._set_demands(working, active, step_seconds)
+        if self.progress is not None:
+            sharing = self._job_workers(everyone, now) if has_quorum else []
+            self._set_quotas(self.progress, sharing, active, step_seconds)
+        for allocator in self.allocators.values():
+            self.refills += allocator.refill(max(LEASE_SECONDS, LEASE_STEPS * step_seconds), steps_left * step_seconds)
+        self._forget_unused_corpora()
+
+    def assignments(self) -> tuple[Assignment, ...]:
+        is_first = not any(each.counts.rows and not each.learners for each in self.streams)
+        in_use = [allocator for allocator in self.allocators.values() if allocator.learners]
+        leases = dict(each for allocator in in_use for each in allocator.leases(is_first_corpus=is_first))
+        for who, worker in self._workers.items():
+            if worker.is_suspended and worker.corpus is not None and worker.corpus.key in self.allocators:
+                leases[who] = Lease(self.allocators[worker.corpus.key].corpus, ranges=(), is_suspended=True)
+        assigned = (Assignment(*who, worker.quota, leases.get(who)) for who, worker in self._workers.items())
+        return tuple(each for each in assigned if each.quota or each.lease)
+
+    # --- counting ----------------------------------------------------------------------------------------------------
+    @property
+    def _job_table(self) -> Allocator | None:
+        size = self.progress.job.table_size if self.progress else 0
+        return self.allocators[_table(self._site, size).key] if size else None
+
+    def _corpus_of(self, member: Member) -> Corpus | None:
+        """Return what a learner reads. Before its first step, that is assumed to be the table that it has declared."""
+        report = member.heartbeat.data if member.heartbeat else None
+        if report is not None and report.corpus is not None:
+            return report.corpus
+        chooses_own_rows = report is None and member.local_steps > 0
+        size = table_size(member.dataset_size, member.epochs_per_step)
+        if chooses_own_rows or not size or member.site.startswith(PRIVATE_SITE):
+            return None
+        if self.progress is None:
+            return _table(member.site, size)
+        table = self._job_table
+        return table.corpus if table is not None and self.has_job_data(member) else None
+
+    def _count_work(self, everyone: list[Member], now: float) -> None:
+        """Mark the reported rows as done, and credit the job with them or, if they are not its table's, with steps."""
+        trained = defaultdict[int, list[Range]](list)
+        held_rows = {}
+        for member in everyone:
+            worker = self._workers[member.who]
+            worker.corpus = self._corpus_of(member)
+            report = member.heartbeat.data if member.heartbeat else None
+            if worker.corpus is None:
+                continue
+            if worker.corpus.key not in self.allocators:
+                self.allocators[worker.corpus.key] = Allocator(worker.corpus)
+            allocator = self.allocators[worker.corpus.key]
+            held_rows[member.who] = allocator.leased_rows(member.who)
+            if report is None or report is worker.report or member.is_excluded:
+                continue
+            worker.report = report
+            trained[worker.corpus.key] += report.trained
+            added = ReadCounts(*(max(0, new - old) for new, old in zip(report.counts, worker.counts, strict=True)))
+            worker.counts = ReadCounts.total(worker.counts, added)
+            allocator.counts = ReadCounts.total(allocator.counts, added)
+
+        table = self._job_table
+        if self.progress is not None and table is not None:
+            table.rows_left = math.ceil(self.progress.remaining)
+        for key, ranges in trained.items():
+            new_rows = self.allocators[key].mark_done(ranges)
+            if self.progress is not None and self.allocators[key] is table:
+                self.progress.credit(new_rows)
+        for member in everyone:
+            self._count_steps(member, held_rows.get(member.who, 0), now)
+
+    def _count_steps(self, member: Member, held_rows: int, now: float) -> None:
+        """Count a learner's new steps, and note whether it has advanced. Its lease had `held_rows` before them."""
+        worker = self._workers[member.who]
+        new_steps = max(0.0, member.full_steps - worker.counted_steps)
+        worker.counted_steps += new_steps
+        is_ready = member.is_idle or (worker.report is not None and worker.report.is_waiting)
+        has_advanced = new_steps > 0 or is_ready
+        reads_table = worker.corpus is not None and worker.corpus.is_table
+        if worker.corpus is not None and reads_table and held_rows:
+            done_rows = held_rows - self.allocators[worker.corpus.key].leased_rows(member.who)
+            # A row now and then must not keep a whole lease from expiring.
+            has_advanced = 2 * done_rows >= self._rows_per_step(member, worker.corpus)
+        if has_advanced:
+            worker.advanced_at = now
+
+        if (progress := self.progress) is None or member.is_excluded:
+            return
+        work = new_steps * progress.job.step_work(member.epochs_per_step)
+        if self.has_job_data(member):
+            progress.passes += work * progress.job.epochs / progress.job.total
+        if worker.quota is not None and not reads_table:
+            progress.credit(work)
+
+    # --- assigning ---------------------------------------------------------------------------------------------------
+    def _batch_share(self, member: Member) -> float:
+        """Return the part of its script's batch that a learner takes or, before it has timed a step, probably will."""
+        accumulation = self.progress.job.accumulation if self.progress else 1
+        if accumulation > 1 and member.step_seconds:
+            return member.batch_share
+        return 1 / min(self._initial_learners, accumulation)
+
+    def _rows_per_step(self, member: Member, corpus: Corpus) -> float:
+        """Return the rows that each of a learner's readers takes in one of its steps."""
+        report = member.heartbeat.data if member.heartbeat else None
+        if report is not None and report.corpus is not None:
+            is_measured = report.counts.rows and member.full_steps and report.cursors
+            rows = report.counts.rows / member.full_steps / len(report.cursors) if is_measured else UNTIMED_STEP_ROWS
+        elif self.progress is not None:
+            rows = self.progress.job.step_work(member.epochs_per_step)
+        else:
+            rows = corpus.shard_rows * min(member.epochs_per_step, 1.0)
+        return rows * self._batch_share(member)
+
+    def _set_demands(self, working: list[Member], active: Collection[Who], untimed_step_seconds: float) -> None:
+        readers = defaultdict[int, list[Member]](list)
+        for member in working:
+            if (corpus := self._workers[member.who].corpus) is not None:
+                readers[corpus.key].append(member)
+        room = MAX_READERS
+        for key, allocator in self.allocators.items():
+            preferred = {member.who for member in prefer(readers[key], lambda member: member.who in active)}
+            demands = {}
+            for member in readers[key]:
+                rows = self._rows_per_step(member, allocator.corpus)
+                demand = Demand(rows, _step_seconds(member, untimed_step_seconds), member.who in preferred)
+                report = self._workers[member.who].report
+                if report is not None and not allocator.corpus.is_table:
+                    cursors = (
+                        report.cursors if len(report.cursors) <= room else ()
+                    )  # without readers, it raises an error
+                    room -= len(cursors)
+                    demand = demand._replace(cursors=cursors, drawn=report.drawn)
+                demands[member.who] = demand
+            allocator.set_demands(demands)
+
+    def _job_workers(self, everyone: list[Member], now: float) -> list[Member]:
+        """Return the learners whose work counts toward the shared job."""
+        eligible = [member for member in everyone if self.has_job_data(member) and not member.is_excluded]
+        if all(member.is_out_of_data or now - member.heard_at >= ABSENT_LEARNER_SECONDS for member in eligible):
+            # Nobody will train on the job's rows anymore. Steps on other data count instead, so that the run ends.
+            eligible = everyone
+        return [member for member in eligible if member.wants_rows]
+
+    def _set_quotas(
+        self, progress: JobProgress, sharing: list[Member], active: Collection[Who], untimed_step_seconds: float
+    ) -> None:
+        """Replan the job for these learners, and give each a part of the remaining work that suits its speed."""
+        previous = {who: worker.quota for who, worker in self._workers.items()}
+        for worker in self._workers.values():
+            worker.quota = None
+        if not sharing:
+            return
+        paces = {}
+        for member in sharing:
+            batch_share = self._batch_share(member)
+            work = progress.job.step_work(member.epochs_per_step) * batch_share
+            speed = work / _step_seconds(member, untimed_step_seconds)
+            paces[member.who] = Pace(speed, batch_share, is_timed=member.step_seconds > 0)
+        advancing = {member.who: paces[member.who] for member in prefer(sharing, lambda member: member.who in active)}
+
+        table = self._job_table
+        progress.replan(
+            list(advancing.values()),
+            unread_ratio=max((each.unread_ratio for each in self.streams if each.learners), default=math.inf),
+            owed_rows=table.unread_rows(before=progress.job.total) if table is not None and table.learners else 0,
+        )
+        if table is not None:
+            table.rows_left = math.ceil(progress.remaining)
+
+        total_speed = math.fsum(pace.speed for pace in advancing.values())
+        timed_speed = math.fsum(pace.speed for pace in advancing.values() if pace.is_timed) or total_speed
+        is_starting = (
+            not progress.passes and len(self._workers) < self._initial_learners
+        )  # they are welcomed one by one
+        for member in sharing:
+            worker = self._workers[member.who]
+            pace = paces[member.who]
+            steps_left = progress.remaining / total_speed / _step_seconds(member, untimed_step_seconds)
+            has_work = member.who in advancing and progress.remaining > 0
+            whole_steps = max(1, math.ceil(steps_left - 1e-6)) if has_work else 0
+            worker.quota = Quota(
+                speedup=min(max(1.0, timed_speed / pace.speed), progress.job.steps),
+                batch_fraction=1 / self._initial_learners if is_starting else min(1.0, pace.speed / total_speed),
+                counted_steps=min(worker.counted_steps, MAX_COUNT),
+                last_step=min(worker.counted_steps + whole_steps * pace.batch_share, MAX_COUNT),
+            )
+            before = previous[member.who]
+            reads_table = worker.corpus is not None and worker.corpus.is_table
+            is_resumed = (
+                member.is_idle and not reads_table and before is not None and worker.quota.last_step > before.last_step
+            )
+            self.refills += before is None or is_resumed
+
+    def _forget_unused_corpora(self) -> None:
+        unused = [each for each in self.allocators.values() if not each.learners and each is not self._job_table]
+        unused.sort(key=lambda allocator: allocator.counts.rows, reverse=True)
+        for allocator in unused[MAX_UNUSED_CORPORA:]:
+            del self.allocators[allocator.corpus.key]
+
+    # --- recovery ----------------------------------------------------------------------------------------------------
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "progress": None if self.progress is None else self.progress.to_json(),
+            "initial_learners": self._initial_learners,
+            "site": self._site,
+            "allocators": [allocator.to_json() for allocator in self.allocators.values()],
+            "workers": [[*who, each.counted_steps, each.counts, each.quota] for who, each in self._workers.items()],
+        }
+
+    def load_json(self, state: Mapping[str, Any], compensation: Compensation, now: float) -> None:
+        if state["progress"] is not None:
+            self.progress = JobProgress.from_json(state["progress"], compensation)
+        self._initial_learners = state["initial_learners"]
+        self._site = state["site"]
+        self.allocators = {each.corpus.key: each for each in map(Allocator.from_json, state["allocators"])}
+        for name, incarnation, steps, counts, quota in state["workers"]:
+            self._workers[name, incarnation] = _Worker(now, steps, ReadCounts(*counts), quota and Quota(*quota))
+
+    def continue_streams(self, state: Mapping[str, Any]) -> None:
+        """Take over another run's place in its shards and streams. Its tables belong to its own job."""
+        allocators = map(Allocator.from_json, state["allocators"])
+        self.allocators |= {each.corpus.key: each for each in allocators if not each.corpus.is_table}
+
+
+def _table(site: str, size: int) -> Corpus:
+    """Describe a table. Its key is negative, so that no learner can report a stream with the same one."""
+    return Corpus(key=-1 - zlib.crc32(f"{site}/{size}".encode()), shard_rows=size, is_table=True)
+
+
+def _step_seconds(member: Member, untimed_step_seconds: float) -> float:
+    return member.credible_step_seconds if member.step_seconds else untimed_step_seconds
