@@ -57,6 +57,8 @@ class RunEvents:
                     notes.append(str(event.get("message")))
                 case "data_differs" | "rows_differ" | "streams_differ" | "data_repeated" | "no_older_checkpoints":
                     notes.append(f"warning: {event.get('message')}")
+                case "rows_repeated":
+                    notes.append(f"warning: {event.get('message')}")
                 case "syncer_busy" | "syncer_stalled":
                     notes.append(str(event.get("message")))
                     self.is_syncer_busy = True

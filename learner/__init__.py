@@ -3,7 +3,7 @@
 public API         session.py, observer.py
 for adapters       adapter_interface.py
 joining            arguments.py, length.py, open_sessions.py
-each step          step_recorder.py and checks/, then boundaries.py, exchange.py and tape.py
+each step          step_recorder.py, data/ and checks/, then boundaries.py, exchange.py and tape.py
 shared epochs      sampler.py, lr_scaling.py
 shards of data     shard_reader.py, shard_cursor.py
 without a run      solo.py

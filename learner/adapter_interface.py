@@ -11,6 +11,7 @@ from torch import Tensor, distributed
 
 from ..common.config import RunSettings
 from ..common.errors import SettingError
+from ..common.net.messages import LoaderKind
 from .checks.model_warnings import ModelWarnings
 from .checks.row_sample import sample_rows
 from .checks.shared_epochs import SharingCheck
@@ -58,6 +59,19 @@ class AdapterInterface:
         self._sharing = sharing
         self._recorder = recorder
         self._has_compared_rows = False
+
+    @property
+    def loader_kind(self) -> LoaderKind:
+        """How this learner gets its rows; "own" until it is set. It selects the remedy that `rows_repeated` gives."""
+        return self._link.mailbox.row_tally.loader_kind
+
+    @loader_kind.setter
+    def loader_kind(self, kind: LoaderKind) -> None:
+        self._link.mailbox.row_tally.loader_kind = kind
+
+    def count_rows(self, batch: object) -> None:
+        """Include a micro-batch in the run's count of distinct rows. Do not also pass it to Session.step()."""
+        self._recorder.count_rows(batch)
 
     def gather(self, value: T) -> list[T]:
         """Return the `value` of each of the learner's ranks, in their order. All ranks must call it."""

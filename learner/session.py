@@ -424,7 +424,7 @@ class Session:
 
     @outcome.records_errors
     @outside_inference_mode
-    def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: Tensor | None = None) -> bool:
+    def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: object = None) -> bool:
         """Record an optimizer step and exchange fragments with the run. Call it after each optimizer step.
 
         If the optimizer has not stepped since the previous call (after a micro-batch, or when a gradient scaler skipped
@@ -438,9 +438,9 @@ class Session:
             tokens: The number of tokens (or samples) trained on since the last call, 0 or more.
             loss: The step's loss, as a float or a one-element tensor. It is reported to the run and used to detect
                 divergence early. A tensor on an accelerator is read asynchronously.
-            batch: A tensor that identifies the batch, such as the input ids. Checksums of the first 32 batches are sent
-                to the syncer, which warns if two learners, or a learner and its restart, train on the same batches.
-                They are not sent if the data is private.
+            batch: The rows trained on since the last call: a tensor or an array, a mapping or tuple of them, or a list
+                of plain rows such as strings. The run counts the distinct rows from a sample of their hashes, and
+                warns if learners or restarts repeat them. No hashes are sent if the data is private.
 
         Returns:
             True while the run continues. False once it has finished; the model then holds the final global weights.

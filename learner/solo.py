@@ -71,7 +71,7 @@ class SoloSession:
     def _note_optimizer_step(self, *_: object) -> None:
         self._has_stepped = True
 
-    def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: Tensor | None = None) -> bool:  # noqa: ARG002
+    def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: object = None) -> bool:  # noqa: ARG002
         self.tokens += int(tokens)
         self.local_steps += self._has_stepped or not self._sees_steps
         self._has_stepped = False

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import numpy as np
 from torch import Tensor
 
-from ..common.net.messages import FINGERPRINTED_BATCHES
 from .checks.step_checks import StepChecks
 from .checks.training_checks import LossWatch
-from .length import fingerprint
+from .data.row_hashes import RowHasher
 from .net.link import SessionLink
 from .state.counters import Counters, token_count
 from .state.mailbox import TrainingStatus
@@ -38,24 +38,34 @@ class StepRecorder:
         """False once the script has called finish()."""
         self.scales_lr = False
         """Whether Session.learning_rate() has adapted the script's schedule to several learners."""
-        self._batches: tuple[int, ...] = ()
-        """Checksums of the first batches, with which the syncer detects learners that train on identical batches."""
+        self._hasher = RowHasher()
 
     def start(self) -> None:
         """Start timing the first step. Call it when the session is ready, so that the setup is not counted."""
         self.timer = StepTimer(self._link.now())
         self.publish()
 
-    def begin_call(self, tokens: int, loss: float | Tensor | None, batch: Tensor | None) -> Step:
+    def begin_call(self, tokens: int, loss: float | Tensor | None, batch: object) -> Step:
         """Check and record a call to Session.step(). Raises SettingError if an argument or the model is invalid."""
         now = self._link.now()
-        if batch is not None and self._link.me.shares_data and len(self._batches) < FINGERPRINTED_BATCHES:
-            self._batches += (fingerprint(batch),)
         earlier_tokens = self._counters.now.tokens + self._checks.steps.pending.count
         counted = self._checks.begin_call(token_count(tokens, earlier_tokens), now)
         is_finite = self.losses.take(loss)
         self.timer.enter(now, stepped=counted is not None, batch_share=self._link.mailbox.rows.batch_share)
+        if batch is not None:
+            self.count_rows(batch)
+        self._tally_rows()
         return Step(counted, is_finite)
+
+    def count_rows(self, batch: object) -> None:
+        """Include a batch in the count of distinct rows, unless the data is private."""
+        if self._link.me.shares_data:
+            self._hasher.add(batch)
+
+    def _tally_rows(self) -> None:
+        tally = self._link.mailbox.row_tally
+        hashes = self._hasher.take()
+        tally.add(hashes[hashes <= np.uint64(tally.limit)].tolist())
 
     def end_call(self) -> None:
         """Start timing the next step."""
@@ -70,6 +80,7 @@ class StepRecorder:
         remaining = counters.unmerged() if is_idle else None
         rows = self._link.mailbox.rows
         awaits_rows = is_idle and self.has_data and rows.assignment is not None
+        compares_losses = self._link.me.shares_data and not self._link.mailbox.row_tally.counts
         self._link.mailbox.post_status(
             TrainingStatus(
                 counters.now,
@@ -77,11 +88,10 @@ class StepRecorder:
                 self.losses.value,
                 counters.versions,
                 remaining,
-                self._batches,
                 rows.trained,
                 awaits_rows,
                 self.scales_lr,
                 self._checks.optimizers.peak_lr,
-                self.losses.first.checksum if self._link.me.shares_data else 0,
+                self.losses.first.checksum if compares_losses else 0,
             )
         )

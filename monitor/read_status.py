@@ -44,6 +44,7 @@ SYNCER_METRICS = (
     "uptime",
     "merge_participation",
     "useful_share",
+    "distinct_rows",
     "bytes_f32_allreduce",
     "model_hash",
     "seconds",

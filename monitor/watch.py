@@ -225,6 +225,8 @@ def efficiency_rows(status: RunStatus) -> Iterator[tuple[str, str]]:
     if trained := results["tokens_reported"]:
         shares = (f"{(results[f'tokens_{part}'] or 0) / trained:.1%} {part}" for part in ("merged", "pending", "lost"))
         yield "tokens", f"{trained:,} ({', '.join(shares)})"
+        distinct = results["distinct_rows"]
+        yield "distinct rows", "unknown" if distinct is None else f"at most {distinct:.0%}"
     if main_loss := status.main_loss:
         yield "lost work", main_loss
     for name, meaning in SHARES.items():

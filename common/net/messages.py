@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple, get_args
 
 from ..config import (
     CODEC_NAMES,
@@ -42,7 +42,15 @@ MAX_SECONDS = 1e12
 MAX_LOSS = MAX_LR = 1e15
 """The largest loss (MAX_LOSS) and learning rate (MAX_LR) in a valid message. Senders clamp their values to them."""
 GOODBYE_REASONS = ("finished", "left", "stopped", "diverged", "failed")
-WARNING_NOTICES = ("work_lost", "duplicate_batches", "outlier", "messages_rejected", "data_differs", "rows_differ")
+WARNING_NOTICES = (
+    "work_lost",
+    "duplicate_batches",
+    "outlier",
+    "messages_rejected",
+    "data_differs",
+    "rows_differ",
+    "rows_repeated",
+)
 """The kinds of Notice that a learner only logs, as events of the same name."""
 MAX_CALLS = 1_000
 """Maximum number of pending delta requests (Calls) that one SyncerHeartbeat repeats."""
@@ -50,8 +58,12 @@ FETCH_WINDOW = 16
 """Maximum number of payload chunks that a learner can request in one Fetch message."""
 RECEIPT_CHUNKS = 4096
 """Maximum number of an upload's missing chunks that the syncer can request again in one Receipt."""
-FINGERPRINTED_BATCHES = 32
-"""Number of its first batches whose hashes a learner reports, so that the syncer can detect duplicated data."""
+COUNTED_HASHES = 256
+"""Number of row hashes in the sample from which the run estimates its share of distinct rows."""
+MAX_HASH = 2**64 - 1
+LoaderKind = Literal["table", "shards", "stream", "undivided", "own"]
+"""How a learner gets its rows, which decides the remedy if they repeat: from a sampler that the run divides, from
+`Shards`, from another iterable dataset, from a loader that the run cannot divide, or by the script's own sampling."""
 # The number of rows in a RowSample, and its maximum number of columns.
 SAMPLED_ROWS = 16
 SAMPLED_COLUMNS = 16
@@ -604,16 +616,12 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """The global step that the learner has reached. Used only if its steps set the run's clock (it is the pacer)."""
     remaining: tuple[int, ...] | None = _f(_or_none(_list(_fragment, MAX_FRAGMENTS)), default=None)
     """The fragments with unmerged work, while the learner waits for the final model; None while it trains."""
-    batches: tuple[int, ...] = _f(_list(_whole(0, 2**32 - 1), FINGERPRINTED_BATCHES), default=())
-    """Fingerprints of the learner's first batches, which reveal learners that train on identical batches."""
     first_losses: int = _f(_count, default=0)
-    """A checksum of the learner's first losses, which serves the same purpose; 0 = none."""
+    """A checksum of the first losses, which reveals equal batches if the learner's rows are not visible; 0 = none."""
     shards: ShardReport | None = _f(_or_none(_shard_report), default=None)
     """What the learner has read, if the run divides its shards or its stream."""
     trained: tuple[Range, ...] = _f(_list(_range, REPORTED_RANGES), default=())
     """The most recent ranges of assigned dataset rows that the learner has trained on."""
-    order: int = _f(_count, default=0)
-    """A checksum of the script's first epoch of batches, if the assigned positions refer to those; otherwise 0."""
     awaits_rows: bool = _f(_flag, default=False)
     """Whether the learner is idle because it has used up its assigned dataset rows, and waits for more."""
     scales_lr: bool = _f(_flag, default=False)
@@ -653,6 +661,12 @@ class Metrics(Identified, kind="metrics"):
     row_sample: RowSample | None = _f(
         _or_none(_record(RowSample, _count, _flag, _list(_column, SAMPLED_COLUMNS))), default=None
     )
+    row_counts: tuple[tuple[int, int], ...] = _f(
+        _list(_tuple(_whole(0, MAX_HASH), _whole(1)), COUNTED_HASHES), default=()
+    )
+    """The smallest hashes of the rows trained on since the join, with their counts. They need no Receipt, because
+    each report replaces the previous one."""
+    loader_kind: LoaderKind = _f(_one_of(get_args(LoaderKind)), default="own")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -35,6 +35,7 @@ EVENTS = frozenset(
         "unblocked",
         "work_lost",
         "duplicate_batches",
+        "rows_repeated",
         "zero_deltas",
         "outlier",
         "data_differs",

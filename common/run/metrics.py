@@ -113,6 +113,8 @@ class RunMetrics(_StoredMetrics):
     """Passes over the data that all learners together have made so far, if they share epochs."""
     passes_total: float | None = None
     """Passes over the data in the whole run, if the first learner's script has declared the size of an epoch."""
+    distinct_rows: float | None = None
+    """Estimated upper bound on the share of distinct rows among those trained on; None if no rows are visible."""
     loss_should_fall: bool | None = None
     """Whether a lower training loss is known to mean a better model, as declared by the run's first learner."""
     steps_per_second: float | None = None

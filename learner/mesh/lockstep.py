@@ -122,7 +122,8 @@ class MeshLockstep(Lockstep):
         return tuple(anchors)  # the ranks learn of newer versions only at a boundary
 
     def _report(self, tokens: int | None, *, finite: bool = True, leaves: bool = False) -> Report:
-        return {"tokens": tokens, "finite": finite, "leaves": leaves, "preempted": self._mailbox.must_leave}
+        rows = {"data_rank": self.data_rank, "row_hashes": self._mailbox.row_tally.take_latest()}
+        return {"tokens": tokens, "finite": finite, "leaves": leaves, "preempted": self._mailbox.must_leave, **rows}
 
     def _exchange(self, report: Report, timeout_seconds: float) -> Boundary:
         return self._exclusively(lambda: self._agree(report, timeout_seconds))
@@ -224,6 +225,7 @@ class RankZeroLockstep(MeshLockstep):
         _check_reports(reports)
         if not all(report["finite"] for report in reports):
             self._mailbox.report_nonfinite()
+        self._tally_other_ranks(reports)
         # Tensor-parallel ranks train on the same batch, and each of them reports all of its tokens.
         ranks_per_batch = self.group.size() // self.data_world_size
         counts = [report["tokens"] for report in reports if report["tokens"] is not None]
@@ -232,6 +234,14 @@ class RankZeroLockstep(MeshLockstep):
             return self._postpone(tokens, exhausted)
         self._uneven_steps = 0
         return self._mailbox.boundary(tokens)._replace(preempted=any(report.get("preempted") for report in reports))
+
+    def _tally_other_ranks(self, reports: Sequence[Report]) -> None:
+        """Count the rows of the other data-parallel ranks. Of the ranks that share a batch, only the first counts."""
+        counted = {self.data_rank}
+        for report in reports:
+            if "row_hashes" in report and report["data_rank"] not in counted:
+                counted.add(report["data_rank"])
+                self._mailbox.row_tally.add(report["row_hashes"])
 
     def _postpone(self, tokens: int | None, exhausted: tuple[int, ...]) -> Boundary:
         """Count a step but exchange no fragments, because the `exhausted` ranks have no data and stale weights."""

@@ -45,6 +45,9 @@ ABSENT_SECONDS = 1.0
 """How long a leaving learner waits for an unreachable broker before it exits without a Goodbye."""
 MIN_REPORT_SECONDS = 0.2
 """A learner that reads shards sends a heartbeat with each delta, but at most this often."""
+ROW_COUNTS_GROWTH = 1.05
+ROW_COUNTS_SECONDS = 60.0
+"""Row counts are sent when the steps have grown by ROW_COUNTS_GROWTH, or else after ROW_COUNTS_SECONDS."""
 _UNCONFIRMED = (
     "the syncer has not confirmed the last values of session.log(), so the summary and `diloco export --best` may "
     "ignore them; it was unreachable, or the run had ended. The syncer of a finished run waits ten minutes for a "
@@ -79,6 +82,9 @@ class HeartbeatReporter:
         """Whether this learner was ever admitted as a member. Only then does the syncer accept its metrics."""
         self._metrics_due = 0.0
         self._metrics_sent = 0
+        self._row_counts_sent: tuple[tuple[int, int], ...] = ()
+        self._row_counts_due_steps = 0.0
+        self._row_counts_due_at = 0.0
         self._remaining: tuple[int, ...] | None = None
         self._urgent_shard_report: ShardReport | None = None
 
@@ -130,11 +136,33 @@ class HeartbeatReporter:
         # A script that logs is likely to evaluate the final model, which can take minutes. Empty messages keep the
         # syncer from exiting in the meantime.
         may_be_evaluating = is_finished and pending.has_logged and not is_last
-        if self.was_member and is_due and (pending.has_values or may_be_evaluating):
-            message = Metrics(**self._me.sender, **pending.unconfirmed())
+        row_counts: tuple[tuple[int, int], ...] = ()
+        if self.was_member and (is_due or is_last):
+            row_counts = self._take_due_row_counts(now, is_ending=is_finished or is_last)
+        if row_counts or (self.was_member and is_due and (pending.has_values or may_be_evaluating)):
+            loader_kind = self._mailbox.row_tally.loader_kind
+            message = Metrics(
+                **self._me.sender, **pending.unconfirmed(), row_counts=row_counts, loader_kind=loader_kind
+            )
             self._metrics_due = now + METRICS_SECONDS
             self._metrics_sent = message.upload
             yield message
+
+    def _take_due_row_counts(self, now: float, *, is_ending: bool) -> tuple[tuple[int, int], ...]:
+        """Return the row counts if they are due, and note them as sent. A later report makes up for a lost one."""
+        counts = self._mailbox.row_tally.counts
+        status = self._mailbox.status
+        steps = status.counts.steps if status else 0
+        has_changed = counts is not self._row_counts_sent
+        has_grown = steps >= self._row_counts_due_steps
+        is_overdue = now >= self._row_counts_due_at
+        is_due = has_changed if is_ending else (has_changed and has_grown) or is_overdue
+        if not (counts and is_due):
+            return ()
+        self._row_counts_sent = counts
+        self._row_counts_due_steps = ROW_COUNTS_GROWTH * steps
+        self._row_counts_due_at = now + ROW_COUNTS_SECONDS
+        return counts
 
     def warn_unconfirmed(self) -> None:
         """Warn about logged metrics that the syncer has not confirmed by the time the learner leaves."""
@@ -184,11 +212,9 @@ class HeartbeatReporter:
             leaving=is_leaving,
             t=_count(global_step),
             remaining=status.remaining,
-            batches=status.batches,
             first_losses=status.first_losses,
             shards=self._mailbox.shard_report,
             trained=status.trained,
-            order=self._mailbox.rows.order,
             awaits_rows=status.awaits_rows,
             scales_lr=status.scales_lr,
             peak_lr=min(status.peak_lr, MAX_LR),

@@ -29,6 +29,7 @@ from ...common.errors import DilocoError
 from ...common.net.messages import Call, SyncerHeartbeat, Who
 from ...common.tensors.device import Events
 from ...common.tensors.fragments import Plan
+from ..data.row_tally import RowTally
 from .connection_report import ConnectionReport
 from .counters import Counts
 from .logged_metrics import PendingMetrics
@@ -125,7 +126,6 @@ class TrainingStatus(NamedTuple):
     versions: tuple[int, ...]
     """For each fragment, the published version that was last applied to the model."""
     remaining: tuple[int, ...] | None = None
-    batches: tuple[int, ...] = ()
     trained: tuple[Range, ...] = ()
     awaits_rows: bool = False
     scales_lr: bool = False
@@ -184,6 +184,7 @@ class Mailbox:
         self._assignment: Assignment | None = None
         self.rows = RowQueue()
         self.metrics = PendingMetrics()
+        self.row_tally = RowTally()
         # written by the network thread
         self.public: tuple[PublicFragment, ...] = ()
         """The newest version of each fragment that has been received from the syncer."""

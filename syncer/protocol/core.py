@@ -807,6 +807,9 @@ class SyncerCore:
         """Log advice, and send it to the learner that it concerns."""
         if not advice.learner:
             self.actions.warn(advice.kind, message=advice.message)
+            if advice.kind in WARNING_NOTICES:
+                for member in self.rounds.members.live():
+                    self.leader.notify(member.who, advice.kind, advice.message)
             return
         self.actions.warn(advice.kind, learner=advice.learner, message=advice.message)
         if advice.kind in WARNING_NOTICES:

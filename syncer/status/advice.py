@@ -21,6 +21,7 @@ Kind = Literal[
     "messages_rejected",
     "outlier",
     "duplicate_batches",
+    "rows_repeated",
     "zero_deltas",
     "main_loss",
 ]
@@ -90,9 +91,8 @@ def describe_duplicates(name: str, other: str) -> str:
     """Return the warning that the learner `name` repeats the batches of `other`, which may be its own name."""
     return (
         f"{name} trains on the same batches as {'before its restart' if other == name else other}, so the work is "
-        "duplicated; shuffle the loader or stream (a loop or sampler of your own needs session.shards(), or a "
-        "different seed for each learner and restart), or give each learner its own part of the data and pass "
-        "--private-data"
+        "duplicated; pass the loader or a decoupled_diloco.Shards to session.steps(), shuffle with session.data_seed, "
+        "or give each learner its own part of the data and pass --private-data"
     )
 
 

@@ -32,8 +32,6 @@ class RunWarnings:
         for kind, (names, message) in self._by_kind.items():
             listed = ", ".join(sorted(names[:NAMED_LEARNERS])) + (" and others" if len(names) > NAMED_LEARNERS else "")
             messages[kind] = f"{listed}: {message}" if names else message
-        if "rows_differ" in messages:
-            messages.pop("order_differs", None)  # a consequence, whose advice would mislead
         return messages
 
     def to_json(self) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Wh
 from ...common.run.metrics import FORGOTTEN, LearnerMetrics, LoggedValue, RunMetrics, Status
 from ...common.tensors.fragments import Plan
 from ...common.units import rounded_time
+from ..data.distinct_rows import DistinctRows
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound, Contribution
@@ -34,10 +35,6 @@ ECHO_SECONDS = SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 """The status reports a broker error if none of the syncer's own heartbeats has come back through it for this long."""
 RECENT_LOSS_SECONDS = 30.0
 """A checkpoint's training loss is the mean over the learners whose latest heartbeat is at most this old."""
-_ORDER_DIFFERS = (
-    "the samplers of {} and {} form different batches, so an epoch may repeat some rows and miss others; give all "
-    "learners the same seed, batch size and number of processes, and seed any split of the sampler's indices"
-)
 
 
 class SyncerState(NamedTuple):
@@ -94,8 +91,7 @@ class StatusTracker:
         self.logged = LoggedMetrics()
         self._zero_deltas = ZeroDeltas()
         self._warnings = RunWarnings()
-        self._orders: dict[int, str] = {}
-        """The first two distinct checksums of the learners' data orders, each with a learner's name."""
+        self._distinct_rows = DistinctRows()
         self._shares = RecentShares()
         self._alone = TimeAlone()
         self._description: dict[str, Any] = {}
@@ -124,6 +120,7 @@ class StatusTracker:
         self._alone.load_json(saved["status"]["alone"])
         self._peak_lr = saved["status"]["peak_lr"]
         self._warnings.load_json(saved["status"]["warnings"])
+        self._distinct_rows.load_json(saved["distinct_rows"])
 
     def on_echo(self, real: float) -> None:
         self.echo_at = real
@@ -138,10 +135,6 @@ class StatusTracker:
         self.sums.record_first_step(now, heartbeat.since_first_step_seconds)
         if other := self.duplicates.record(heartbeat):
             self._warnings.record("duplicate_batches", describe_duplicates(heartbeat.name, other))
-        if heartbeat.order and len(self._orders) < 2:
-            self._orders.setdefault(heartbeat.order, heartbeat.name)
-            if len(self._orders) == 2:
-                self._warnings.record("order_differs", _ORDER_DIFFERS.format(*self._orders.values()))
 
     def on_warning(self, kind: str, message: str) -> None:
         self._warnings.record(kind, message)
@@ -158,6 +151,8 @@ class StatusTracker:
             return MetricsResult(rejection=error)
         for kind, text in message.warnings:
             self._warnings.report(kind, text, message.name)
+        if message.row_counts:
+            self._distinct_rows.record(message.who, message.loader_kind, message.row_counts)
         stored = self.logged.of(message.name)
         return MetricsResult(new, [name for name, *_ in message.values if name not in stored])
 
@@ -225,6 +220,8 @@ class StatusTracker:
             # The last deltas of a run may well be zero, because its learning rate has decayed.
             if each.kind == "zero_deltas" and syncer.phase == "running":
                 self._warnings.record(each.kind, each.message)
+        if repeated := run.warnings.get("rows_repeated"):
+            advice.append(Advice("rows_repeated", "", repeated))
         self.latest = _with_advice(Status(now, run, learners), advice)
         return [] if run.is_over else self.announcer.due(advice, learners, real)
 
@@ -233,6 +230,11 @@ class StatusTracker:
         # The built-in learner's --inner-lr is in the description, and replaces the reported rate.
         more = {"peak_lr": self._peak_lr or None} | self._description | self._alone.metrics(rounds)
         warnings = self._warnings.messages() | (_short_job(rounds) if state == "finished" else {})
+        if estimate := self._distinct_rows.estimate():
+            more["distinct_rows"] = round(estimate.share, 4)
+            # Not stored, so that it always has the latest figure, and goes away if that is fine.
+            if repeated := estimate.warning(_planned_distinct_share(rounds)):
+                warnings["rows_repeated"] = repeated
         return replace(run_metrics(rounds, self.sums, state), **more, warnings=warnings)
 
     def to_json(self, rounds: Rounds, merges: Sequence[tuple[ClosedRound, float, float]]) -> dict[str, Any]:
@@ -244,6 +246,7 @@ class StatusTracker:
             "metrics": sums.to_json(),
             "logged": self.logged_values(),  # a learner that has left cannot repeat its values
             "outliers": self.outliers.to_json(),
+            "distinct_rows": self._distinct_rows.to_json(),
             "status": {"alone": self._alone.to_json(), "peak_lr": self._peak_lr, "warnings": self._warnings.to_json()},
         }
 
@@ -340,6 +343,15 @@ def describe_storage_outage(problem: str) -> str:
         f"the log cannot be written ({problem}); learners continue training, and merging resumes once the storage is "
         f"reachable and has space. If it is lost, {LOST_STORAGE_ADVICE}"
     )
+
+
+def _planned_distinct_share(rounds: Rounds) -> float:
+    """Return the share of distinct rows that the passes so far would give, or 1 if their number is unknown."""
+    if rounds.shared is None:
+        passes = rounds.clock.t * rounds.clock.pacing.passes_per_step
+    else:
+        passes = rounds.shared.passes if rounds.shared.job.has_epochs else 0.0
+    return 1 / max(1.0, passes)
 
 
 def _short_job(rounds: Rounds) -> dict[str, str]:

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Collection
 
 from ...common.net.messages import LearnerHeartbeat, Who
 from ..rounds.types import Contribution
 
-WINDOW = 6
-"""Consecutive batches that must match to count as duplicate work. Single batches may coincide by chance."""
-REMEMBERED_WINDOWS = 30_000
+REMEMBERED_LEARNERS = 1000
 
 
 class DuplicateWork:
-    """Detects learners that train on the same batches, by the fingerprints of their first batches or losses."""
+    """Detects learners that train on the same batches, by their first losses, if their rows are not visible."""
 
     def __init__(self) -> None:
         self.duplicate_of: OrderedDict[Who, str] = OrderedDict()
@@ -23,17 +21,13 @@ class DuplicateWork:
 
     def record(self, heartbeat: LearnerHeartbeat) -> str:
         """Return the name of the learner whose batches the sender repeats, when that is first seen; otherwise ''."""
-        if heartbeat.who in self.duplicate_of:
+        if not heartbeat.first_losses or heartbeat.who in self.duplicate_of:
             return ""
-        windows = [hash(heartbeat.batches[i : i + WINDOW]) for i in range(len(heartbeat.batches) - WINDOW + 1)]
-        if heartbeat.first_losses:
-            windows.append(heartbeat.first_losses)
-        owners = Counter(self._first_seen.setdefault(window, heartbeat.who) for window in windows)
-        del owners[heartbeat.who]
-        for (name, _), _count in owners.most_common(1):
-            self.duplicate_of[heartbeat.who] = name
+        first = self._first_seen.setdefault(heartbeat.first_losses, heartbeat.who)
+        if first != heartbeat.who:
+            self.duplicate_of[heartbeat.who] = first[0]
         for table in (self._first_seen, self.duplicate_of):
-            while len(table) > REMEMBERED_WINDOWS:
+            while len(table) > REMEMBERED_LEARNERS:
                 table.popitem(last=False)
         return self.duplicate_of.get(heartbeat.who, "")
 

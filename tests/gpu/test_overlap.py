@@ -9,6 +9,8 @@ from pathlib import Path
 import ahead_script
 import pytest
 import torch
+from decoupled_diloco.common.tensors.device import synchronize
+from decoupled_diloco.learner.data.row_hashes import RowHasher
 from decoupled_diloco.learner.session import join
 from run import Process
 from simulated_gpu.controls import MODE, default_stream_bytes, host_waits, keep_busy
@@ -50,6 +52,24 @@ def test_a_step_waits_once_and_fragments_stay_off_the_training_stream(tmp_path: 
     else:  # one wait for the step, one for its loss, and a blocking copy for each capture and adoption
         assert min(waits) == 2
         assert max(waits) <= 2 + 2 * fragments
+
+
+def test_rows_on_a_busy_device_are_hashed_later_and_as_on_the_host() -> None:
+    batch = [torch.arange(32).view(4, 8), torch.rand(4, 3, 32, 32).bfloat16()]
+    on_device = [tensor.cuda() for tensor in batch]
+    hasher = RowHasher()
+    hasher.add(batch)
+    expected = hasher.take().tolist()
+    keep_busy(0.5)
+    before = host_waits()
+    hasher.add(on_device)
+    on_device[0].zero_()
+    if MODE == "cuda":
+        assert not hasher.take().size
+    assert host_waits() == before
+    synchronize([on_device[0].device])
+    assert hasher.take().tolist() == expected
+    assert len(expected) == 4
 
 
 @pytest.mark.parametrize("lead", [1, 8])

@@ -166,6 +166,15 @@ def logged_metrics(folder: Path) -> list[tuple[str, float]]:
     return [(row["name"], row["value"]) for row in rows]
 
 
+def counted_rows(layout: str) -> list[int]:
+    """How often rank 0 has counted each row, if every data-parallel rank trains on five rows of its own."""
+    model = sharded(Model(), layout)
+    with run() as (address, _), decoupled_diloco.join(model, None, address=address, name="me") as session:
+        session.step(5, batch=torch.arange(5) + 5 * session.data_rank)
+        session.step(0)
+        return [count for _, count in session._link.mailbox.row_tally.counts]
+
+
 def train_odd(how: str) -> dict[str, Any]:
     """A model with everything that is unusual, by the run's usual codecs; and what global_weights() shows."""
     model = sharded(OddModel(how), how)
@@ -478,6 +487,7 @@ SCENARIOS: dict[str, Callable[[], Any]] = {
     "restored-state": lambda: restored_state(sys.argv[1]),
     "preempted": preempted,
     "logged-metrics": lambda: logged_metrics(Path(sys.argv[1])),
+    "counted-rows": lambda: [counted_rows("ddp"), counted_rows("tp")],
     "finished-run": finished_run,
     "orphaned": lambda: orphaned_and_saved(sys.argv[1]),
     "orphaned-without-disk": lambda: orphaned("/dev/null")[0],

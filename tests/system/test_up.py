@@ -30,6 +30,7 @@ KEYS = {
     "merge_participation",
     "goodput",
     "useful_share",
+    "distinct_rows",
     "stall_share",
     "bytes_up",
     "bytes_down",

@@ -25,7 +25,7 @@ def test_warnings_outlast_their_learners_and_the_syncer(tmp_path: Path, capsys: 
             for name in ("near", "far"):
                 with join(nn.Linear(4, 4), None, address=run.address, name=name) as session:
                     for step in range(10):
-                        session.step(tokens=0, batch=torch.tensor([step]))
+                        session.step(tokens=0, batch=torch.arange(20) + 20 * step)
             source = RunSource("run", redis.url)
             wait_for(lambda: len(source.read().metrics.warnings) == 2, "Redis has the warnings")
             run.stop()
@@ -36,9 +36,10 @@ def test_warnings_outlast_their_learners_and_the_syncer(tmp_path: Path, capsys: 
     finally:
         redis.stop()
     warnings = folder.summary()["warnings"]
-    assert warnings.keys() == {"no_tokens", "duplicate_batches"}
+    assert warnings.keys() == {"no_tokens", "rows_repeated"}
     assert warnings["no_tokens"].startswith("far, near: ")
-    assert_mentions(warnings["duplicate_batches"], "far", "near", "shuffle")
+    assert_mentions(warnings["rows_repeated"], "50%", "data_seed")
+    assert folder.summary()["distinct_rows"] == 0.5
     folder.write_setup(Setup(settings=run.settings, task=None))
     capsys.readouterr()
     show_report(RunSource.of_summary(folder), None)
@@ -65,7 +66,6 @@ def test_a_learner_with_other_labels_is_refused_unless_its_data_is_private(tmp_p
                 private.sampler(rows(1))
                 private.step(1, batch=torch.ones(1))
                 mailbox = private._link.mailbox
-                assert mailbox.status is not None
-                assert (mailbox.metrics.count, mailbox.status.batches) == (0, ())
+                assert (mailbox.metrics.count, mailbox.row_tally.counts) == (0, ())
         run.stop()
     assert_mentions(RunFolder(tmp_path).summary()["warnings"]["rows_differ"], "without b")

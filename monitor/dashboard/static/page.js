@@ -50,6 +50,7 @@
     lost: ["was lost", "critical"],
     work_lost: ["is losing work", "warning"],
     duplicate_batches: ["repeats another learner's batches", "warning"],
+    rows_repeated: ["Rows are repeated", "warning"],
     outlier: ["is an outlier", "warning"],
     zero_deltas: ["sends empty deltas", "warning"],
     data_differs: ["has different data"],
@@ -330,6 +331,7 @@
     const facts = [
       ["Model", run.model_name, run.parameters && `${compact(run.parameters)} trainable parameters`],
       ["Data", view.data_name, run.dataset_rows && `${whole(run.dataset_rows)} ${run.batch_sequences ? "sequences" : "rows"}`],
+      ["Distinct rows", run.tokens_reported && (run.distinct_rows ? `at most ${Math.round(100 * run.distinct_rows)}%` : "unknown")],
       ["Batch per learner", run.batch_sequences && `${whole(run.batch_sequences)} sequence${run.batch_sequences > 1 ? "s" : ""}`, batches.length && `${tokens} tokens`],
       ["Peak learning rate", run.peak_lr && (run.peak_lr < 0.01 ? (+run.peak_lr.toPrecision(3)).toExponential() : significant(3)(run.peak_lr))],
     ].map(([label, ...parts]) => [label, parts.filter((part) => part).join(", ")]);

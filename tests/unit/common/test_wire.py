@@ -150,7 +150,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "warnings": tuples(st.tuples(st.just("rows_not_shared"), text(700))),
     "row_sample": st.none()
     | st.builds(RowSample, COUNTS, st.booleans(), tuples(st.tuples(text(64), tuples(st.none() | st.floats(-9, 9))))),
-    "order": COUNTS,
+    "row_counts": tuples(st.tuples(st.integers(0, 2**64 - 1), INCARNATIONS)),
+    "loader_kind": st.sampled_from(["table", "shards", "stream", "undivided", "own"]),
     "for_metrics": st.booleans(),
     "epochs_per_step": SECONDS,
     "in_epochs": st.booleans(),
@@ -158,7 +159,6 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "dataset_size": st.integers(0, 2**53),
     "loss_should_fall": st.none() | st.booleans(),
     "remaining": st.none() | tuples(FRAGMENTS),
-    "batches": tuples(st.integers(0, 2**32 - 1)),
     "fragments": FRAGMENTS,
     "plan_digest": text(64),
     "base": text(1024),

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import pytest
-import torch
 from decoupled_diloco.common.config import ScriptLength
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import Message, Stop
 from decoupled_diloco.common.run.tape import read_tape
-from decoupled_diloco.learner.length import fingerprint, script_length
+from decoupled_diloco.learner.length import script_length
 from decoupled_diloco.monitor.plan.request import Machine
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
@@ -183,22 +181,6 @@ def test_stopping_a_run_without_learners_merges_their_last_deltas() -> None:
     run.add("a", ScriptLength(50), preempted)
     run.network.at(10, lambda: run.network.syncer.receive(Stop(run="run", name="operator"), 10, 10))
     assert run.finish() == pytest.approx([20] * 4)
-
-
-def test_repeated_batches_are_reported_but_not_other_orders_of_the_same_data() -> None:
-    run = Run(steps=60)
-    for at, (name, seed) in enumerate([("a", 0), ("b", 1), ("c", 1), ("a", 0), ("d", 2)]):
-        run.add(name, ScriptLength(60), partial(Learner.train, data=Random(seed).sample(range(12), 12)), 2 * at)
-    run.finish()
-    repeated = {name: other for (name, _), other in run.network.syncer.status.duplicates.duplicate_of.items()}
-    assert repeated == {"c": "b", "a": "a"}
-
-
-def test_any_tensor_has_a_fingerprint() -> None:
-    x = torch.arange(2.0**18).view(512, 512)
-    batches = [x, x.T, x.bfloat16(), x > 9, x[:0], x[1:2, 3], x[0].to_sparse(), (x + 1).requires_grad_()]
-    assert len(set(map(fingerprint, batches))) == len(batches)
-    assert fingerprint(x.T) == fingerprint(x.T.contiguous())
 
 
 @pytest.mark.parametrize("steps", [0, -1, float("inf"), float("nan"), "10"])

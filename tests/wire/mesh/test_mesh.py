@@ -76,6 +76,10 @@ def test_a_mesh_reports_the_metrics_of_its_first_rank(found: Found) -> None:
     assert found("logged-metrics")[0] == [("rank", 0)]
 
 
+def test_the_first_rank_counts_the_rows_of_each_batch_once(found: Found) -> None:
+    assert found("counted-rows")[0] == [[1] * 10, [1] * 5]
+
+
 def test_tensor_parallel_ranks_count_their_shared_batch_once(found: Found) -> None:
     """tests/extras/test_mesh_layouts.py has the layouts that need more ranks."""
     first, second = found("tp")

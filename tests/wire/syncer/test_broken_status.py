@@ -93,7 +93,7 @@ def eventful_run(guard: Guard) -> object:
         heartbeat = network.rounds.members.by_name["steady"].heartbeat
         assert heartbeat is not None
         for name in ("original", "copy"):
-            network.syncer.status.on_heartbeat(replace(heartbeat, name=name, batches=tuple(range(8))), network.now)
+            network.syncer.status.on_heartbeat(replace(heartbeat, name=name, first_losses=1), network.now)
 
     def restart() -> None:
         """Kill a syncer that has logged its stop."""

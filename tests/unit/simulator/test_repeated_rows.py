@@ -1,0 +1,90 @@
+"""The count of distinct rows, from real sessions to the run's summary, in virtual time."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+from decoupled_diloco.common.config import ScriptLength
+from decoupled_diloco.common.net.messages import Message, Metrics, Notice
+from diloco_lab.simulator.network import NetworkPath, VirtualStorage
+from facts import assert_mentions
+from scripted_run import Learner, Run
+
+
+class WatchedPath(NetworkPath):
+    def __init__(self) -> None:
+        super().__init__()
+        self.warned_at: dict[str, float] = {}
+        self.reports = 0
+
+    def delays(self, message: Message, learner: str, now: float) -> Any:
+        if isinstance(message, Notice) and message.kind == "rows_repeated":
+            self.warned_at.setdefault(message.name, now)
+        self.reports += isinstance(message, Metrics) and bool(message.row_counts)
+        return super().delays(message, learner, now)
+
+
+def train(first_row: int, me: Learner, steps: int = 10**6) -> None:
+    """Train on consecutive rows, with the same losses on all learners."""
+    for step in range(steps):
+        me.spend(0.1)
+        for parameter in me.model.parameters():
+            parameter.data += 1
+        if not me.session.step(8, 5 / (step + 1.1), batch=first_row + 8 * step + torch.arange(8)):
+            return
+    me.session.close()
+
+
+def summary(run: Run) -> dict[str, Any]:
+    run.finish()
+    syncer = run.network.syncer
+    return syncer.status.summary(syncer.rounds, "finished", "")
+
+
+def test_learners_with_the_same_rows_are_warned_early() -> None:
+    def undivided(me: Learner) -> None:
+        me.session.adapter.loader_kind = "undivided"
+        train(0, me)
+
+    path = WatchedPath()
+    run = Run(2, path, steps=200)
+    for name in "ab":
+        run.add(name, ScriptLength(), undivided)
+    found = summary(run)
+    assert found["distinct_rows"] == pytest.approx(0.5, abs=0.02)
+    assert found["warnings"].keys() == {"rows_repeated"}
+    assert_mentions(found["warnings"]["rows_repeated"], "50%", "plain DataLoader")
+    assert max(path.warned_at["a"], path.warned_at["b"]) < 4
+
+
+def test_learners_with_different_rows_reach_exactly_one() -> None:
+    run = Run(2, steps=100)
+    run.add("a", ScriptLength(), partial(train, 0))
+    run.add("b", ScriptLength(), partial(train, 10**6))
+    found = summary(run)
+    assert (found["distinct_rows"], found["warnings"]) == (1, {})
+
+
+@pytest.mark.parametrize(("steps", "remains"), [(70, True), (700, False)])
+def test_a_restarted_learner_is_compared_with_its_past_after_the_syncer_restarts(steps: int, *, remains: bool) -> None:
+    path = WatchedPath()
+    run = Run(1, path, storage=VirtualStorage(), steps=steps)
+    run.add("a", ScriptLength(), partial(train, 0, steps=30))
+    run.network.at(6, lambda: run.network.kill_syncer(1))
+    run.add("a", ScriptLength(), partial(train, 0), at=8)
+    found = summary(run)
+    assert "a" in path.warned_at
+    assert found["distinct_rows"] == pytest.approx(1 - 30 / steps, abs=0.06)
+    assert ("rows_repeated" in found["warnings"]) == remains
+
+
+def test_private_sites_send_no_hashes() -> None:
+    path = WatchedPath()
+    run = Run(2, path, steps=40)
+    for name in "ab":
+        run.add(name, ScriptLength(shared_data=False), partial(train, 0))
+    assert summary(run)["distinct_rows"] is None
+    assert not path.reports
