@@ -32,6 +32,7 @@ PENDING_BATCHES = 512
 """While this many batches wait for the next step or for their device, further ones are not counted."""
 _MASK = "attention_mask"
 _BASE = 0x9E3779B97F4A7C15
+_INVERSE = pow(_BASE, -1, 2**64)
 _COLUMN_FACTOR = np.uint64(0xD1342543DE82EF95)
 _UNREADABLE = (TypeError, ValueError, OverflowError, RuntimeError)
 
@@ -157,10 +158,9 @@ def _hash_rows(columns: list[_Column]) -> Hashes:
     # Bare numbers that recur are the tokens of one sequence, rather than the indices of rows.
     if all(array.ndim == 1 and len(np.unique(array)) < len(array) for array in arrays):
         arrays = [array[None] for array in arrays]
-    masks = [
-        (array != 0).astype(np.uint64) for column, array in zip(columns, arrays, strict=True) if column.name == _MASK
-    ]
-    mask = masks[0] if masks and masks[0].ndim == 2 and not masks[0].all() else None
+    masks = [array != 0 for column, array in zip(columns, arrays, strict=True) if column.name == _MASK]
+    has_padding = bool(masks) and masks[0].ndim == 2 and not masks[0].all()
+    mask = masks[0].astype(np.uint64) if has_padding else None
 
     hashes = np.full(len(arrays[0]), _BASE, np.uint64)
     are_varied = []
@@ -192,7 +192,7 @@ def _weighted_sums(words: Hashes, mask: Hashes | None) -> Hashes:
     if mask is None:
         sums = np.einsum("rw,w->r", words, weights)
         return sums
-    inverses = _powers(pow(_BASE, -1, 2**64), length.bit_length())
+    inverses = _powers(_INVERSE, length.bit_length())
     sums = np.einsum("rw,rw,w->r", words, mask, weights)
     sums *= inverses[mask.argmax(axis=1)]
     return sums
