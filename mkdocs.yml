@@ -86,6 +86,7 @@ nav:
           - method/extending.md
           - method/lab.md
           - method/design.md
+      - method/data.md
           - repository/CONTRIBUTING.md
   - Reference:
       - reference/api.md

@@ -117,6 +117,7 @@ class Training:
             session = join(model, [*as_list(optimizer), *placeholder_for(added_later)], **options)
         self.session = session
         self._feed = session.adapter.feed
+        self._feed.declare_loader()
         session.adapter.allow_without_optimizer([*untrained, *added_later])
         self._warnings = session.adapter.warnings
         self._warnings.rewordings = _FOR_TRAINERS
@@ -230,7 +231,7 @@ class Training:
 
     def count_batches(self, batches: Sequence[Any]) -> None:
         """Record that the trainer has trained on these batches of its loader."""
-        self._feed.count_batches(len(batches))
+        self._feed.count_batches(batches)
 
     @property
     def may_end_epoch(self) -> bool:

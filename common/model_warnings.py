@@ -36,9 +36,9 @@ MODEL_WARNINGS = LEARNER_WARNINGS | {
     "data_repeated": "Part of the data was read again",
     "dataset_size_differs": "The datasets differ in size",
     "duplicate_batches": "Work is duplicated",
-    "order_differs": "The learners order the rows differently",
     "outlier": "A former learner was an outlier",
     "rows_differ": "The learners have different rows",
+    "rows_repeated": "Rows are repeated",
     "short_job": "The job is short",
     "zero_deltas": "Steps did not change the model",
 }

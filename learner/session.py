@@ -364,8 +364,6 @@ class Session:
         )
         self._job_check = JobCheck(self._warnings, is_first_rank=group is None or group.rank() == 0)
         self._recorder = StepRecorder(link, self._exchange.counters, self._checks)
-        self._feed = Feed(link, self._lockstep, self._recorder, self._warnings, self.settings)
-        self.adapter = AdapterInterface(self._feed, self._checks)
         self._boundaries = BoundaryHandler(
             link,
             self._lockstep,
@@ -380,6 +378,8 @@ class Session:
         self._boundaries.start()
         adoption.adopted()
         self._recorder.start()
+        self._feed = Feed(link, self._lockstep, self._recorder.timer, self._warnings, self.settings)
+        self.adapter = AdapterInterface(self._feed, self._checks)
         if group is not None:
             on_inputs_exhausted(self, group, Session._mirror_steps)
 
@@ -433,7 +433,7 @@ class Session:
 
     @outcome.records_errors
     @outside_inference_mode
-    def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: Tensor | None = None) -> bool:
+    def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: object = None) -> bool:
         """Record an optimizer step and exchange fragments with the run. Call it after each optimizer step.
 
         If the optimizer has not stepped since the previous call (after a micro-batch, or when a gradient scaler skipped
@@ -447,9 +447,10 @@ class Session:
             tokens: The number of tokens (or samples) trained on since the last call, 0 or more.
             loss: The step's loss, as a float or a one-element tensor. It is reported to the run and used to detect
                 divergence early. A tensor on an accelerator is read asynchronously.
-            batch: A tensor that identifies the batch, such as the input ids. Checksums of the first 32 batches are sent
-                to the syncer, which warns if two learners, or a learner and its restart, train on the same batches.
-                They are not sent if the data is private.
+            batch: The rows trained on since the last call: a tensor or an array, a mapping or tuple of them, or a list
+                of plain rows such as strings. The run counts the distinct rows from a sample of their hashes, and
+                warns if learners or restarts repeat them. No hashes are sent if the data is private. A loop over
+                steps() needs no `batch`.
 
         Returns:
             True while the run continues. False once it has finished; the model then holds the final global weights.
@@ -476,9 +477,10 @@ class Session:
         self._throttle.wait()
         try:
             self._guard.check_thread("step()")
-            step = self._recorder.begin_call(tokens, loss, batch)
+            step = self._recorder.begin_call(tokens, loss)
         except DilocoError as error:
             raise self._lockstep.share_error(error) from None
+        self._feed.tally_rows(batch)
 
         # 2. Adopt the fragments that have arrived, and capture those that the syncer has called for.
         pending = self._lockstep.boundary(step.tokens, finite=step.is_finite)

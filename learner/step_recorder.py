@@ -6,10 +6,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from ..common.net.messages import FINGERPRINTED_BATCHES
 from .checks.step_checks import StepChecks
 from .checks.training_checks import LossWatch
-from .length import fingerprint
 from .net.link import SessionLink
 from .state.counters import Counters, token_count
 from .state.mailbox import TrainingStatus
@@ -26,7 +24,7 @@ class Step(NamedTuple):
 
 
 class StepRecorder:
-    """Records the times, losses and batches that the learner's heartbeats report. Only the training thread uses it."""
+    """Records the times and losses that the learner's heartbeats report. Only the training thread uses it."""
 
     def __init__(self, link: SessionLink, counters: Counters, checks: StepChecks) -> None:
         self._link = link
@@ -38,19 +36,15 @@ class StepRecorder:
         """False once the script has called finish()."""
         self.scales_lr = False
         """Whether Session.learning_rate() has adapted the script's schedule to several learners."""
-        self._batches: tuple[int, ...] = ()
-        """Checksums of the first batches, with which the syncer detects learners that train on identical batches."""
 
     def start(self) -> None:
         """Start timing the first step. Call it when the session is ready, so that the setup is not counted."""
         self.timer = StepTimer(self._link.now())
         self.publish()
 
-    def begin_call(self, tokens: int, loss: float | Tensor | None, batch: Tensor | None) -> Step:
+    def begin_call(self, tokens: int, loss: float | Tensor | None) -> Step:
         """Check and record a call to Session.step(). Raises SettingError if an argument or the model is invalid."""
         now = self._link.now()
-        if batch is not None and self._link.me.shares_data and len(self._batches) < FINGERPRINTED_BATCHES:
-            self._batches += (fingerprint(batch),)
         earlier_tokens = self._counters.now.tokens + self._checks.steps.pending.count
         counted = self._checks.begin_call(token_count(tokens, earlier_tokens), now)
         is_finite = self.losses.take(loss)
@@ -69,6 +63,7 @@ class StepRecorder:
         counters = self._counters
         remaining = counters.unmerged() if is_idle else None
         awaits_rows = is_idle and self.has_data and self._link.mailbox.work.orders.job is not None
+        compares_losses = self._link.me.shares_data and not self._link.mailbox.row_tally.counts
         self._link.mailbox.post_status(
             TrainingStatus(
                 counters.now,
@@ -76,10 +71,9 @@ class StepRecorder:
                 self.losses.value,
                 counters.versions,
                 remaining,
-                self._batches,
                 awaits_rows,
                 self.scales_lr,
                 self._checks.optimizers.peak_lr,
-                self.losses.first.checksum if self._link.me.shares_data else 0,
+                self.losses.first.checksum if compares_losses else 0,
             )
         )

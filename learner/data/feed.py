@@ -17,6 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+import numpy as np
 from torch import distributed
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -26,10 +27,11 @@ from ..checks.model_warnings import ModelWarnings
 from ..checks.row_sample import sample_rows
 from ..net.link import SessionLink
 from ..state.lockstep import Lockstep
-from ..step_recorder import StepRecorder
+from ..state.timing import StepTimer
 from . import loaders, streams
 from .batch_sampler import SharedBatches
 from .reader import ShardReader, Source
+from .row_hashes import RowHasher
 from .sampler import RunSampler
 from .shards import Shards
 
@@ -53,7 +55,7 @@ class Feed:
         self,
         link: SessionLink,
         lockstep: Lockstep,
-        recorder: StepRecorder,
+        timer: StepTimer,
         warnings: ModelWarnings,
         settings: RunSettings,
     ) -> None:
@@ -62,12 +64,14 @@ class Feed:
         self.has_fixed_name = True
         self._link = link
         self._lockstep = lockstep
-        self._recorder = recorder
+        self._timer = timer
         self._warnings = warnings
         self._settings = settings
         self._seed = link.me.incarnation % loaders.SEEDS
         self._shared_batches: SharedBatches | None = None
         self._has_compared_rows = False
+        self._hasher = RowHasher()
+        self._sees_batches = False
 
     def read(self, loader: Iterable[T], cleanup: ExitStack, max_passes: int | None) -> Iterator[list[T]]:
         """Yield the micro-batches of each step, for Session.steps(). `cleanup` restores the loader."""
@@ -77,12 +81,14 @@ class Feed:
             self.check_table(rows or 0)
             self.compare_rows(loader.dataset, loader)  # type: ignore[attr-defined]
         loaders.reseed_workers(loader, self._seed)
+        if not isinstance(loader, Iterator):  # a generator is the script's own sampling
+            self.declare_loader()
         if not self.divide(loader, cleanup, accumulation=self.work.job.accumulation, max_passes=max_passes):
             loaders.reseed_order(loader, self._seed)
         counts_passes = self.is_divided and not is_table  # its reader knows the passes of the whole run
         epochs = loaders.read_epochs(loader, None if counts_passes else max_passes)
         for micro_batches in loaders.group_steps(epochs, partial(self.work.size_step, 0), spans_epochs=not is_table):
-            self.count_batches(len(micro_batches))
+            self.count_batches(micro_batches)
             yield micro_batches
 
     def divide(
@@ -114,12 +120,29 @@ class Feed:
         elif self._link.me.shares_data or loaders.shards_of(loader) is not None:
             self._divide_stream(loader, cleanup, accumulation, max_passes, prefetched, skips_trained=skips_trained)
             self.is_divided = True
+        if self.is_divided and loaders.is_stream(loader):
+            self._link.mailbox.row_tally.loader_kind = "shards" if loaders.shards_of(loader) is not None else "stream"
         return self.is_divided
 
-    def count_batches(self, count: int) -> None:
-        """Record that the current step trains on this many more of the loader's batches."""
+    def declare_loader(self) -> None:
+        """Declare that the batches come from a loader. Unless divide() succeeds, `Shards` is the remedy for repeats."""
+        self._link.mailbox.row_tally.loader_kind = "undivided"
+
+    def count_batches(self, batches: Sequence[object]) -> None:
+        """Record that the current step trains on these batches of the loader."""
+        self._sees_batches = True
         if self._shared_batches is not None:
-            self._shared_batches.count_trained(count)
+            self._shared_batches.count_trained(len(batches))
+        for batch in batches if self._link.me.shares_data else ():
+            self._hasher.add(batch)
+
+    def tally_rows(self, batch: object) -> None:
+        """Add the rows of a step to the count of distinct ones. `batch` is what the script has passed, or None."""
+        if batch is not None and self._link.me.shares_data and not self._sees_batches:
+            self._hasher.add(batch)
+        tally = self._link.mailbox.row_tally
+        hashes = self._hasher.take()
+        tally.add(hashes[hashes <= np.uint64(tally.limit)].tolist())
 
     @property
     def may_end_epoch(self) -> bool:
@@ -144,7 +167,7 @@ class Feed:
         if (sample := sample_rows(dataset, loader)) is not None:
             self._link.mailbox.metrics.put_row_sample(sample)
             self._link.wake()
-        self._recorder.timer.leave_out_wait(self._link.now() - began_at)
+        self._timer.leave_out_wait(self._link.now() - began_at)
 
     # --- tables ------------------------------------------------------------------------------------------------------
     def check_table(self, rows: int) -> None:
@@ -162,9 +185,12 @@ class Feed:
     def sampler(self, dataset: Sized, *, split_ranks: bool) -> RunSampler:
         """See Session.sampler()."""
         self.compare_rows(dataset)
+        is_leased = self._table_size(len(dataset)) == len(dataset)
+        if is_leased:
+            self._link.mailbox.row_tally.loader_kind = "table"
         return RunSampler(
             len(dataset),
-            self.work if self._table_size(len(dataset)) == len(dataset) else None,
+            self.work if is_leased else None,
             run_seed=self._settings.seed,
             own_seed=self._seed,
             rank=self._lockstep.data_rank if split_ranks else 0,
@@ -183,6 +209,7 @@ class Feed:
             return False
         loaders.limit_prefetch(loader, cleanup)
         self.declare_micro_batches(len(loader))
+        self._link.mailbox.row_tally.loader_kind = "table"
         return True
 
     def _replace_sampler(self, loader: Any, cleanup: ExitStack) -> bool:
@@ -199,7 +226,7 @@ class Feed:
     def _list_batches(self, loader: Any, positions: int, cleanup: ExitStack) -> bool:
         """Make the loader read the leased part of its own sampler's batches, if their order is repeatable."""
         base = loaders.unwrap(loader)
-        if any(isinstance(each, RunSampler) for each in loaders.samplers_of(base)):
+        if any(isinstance(each, RunSampler) and each.is_shared for each in loaders.samplers_of(base)):
             return True  # the script has called Session.sampler() itself
         if loaders.is_dispatched(loader) or not loaders.can_list(base):
             return False
@@ -254,7 +281,7 @@ class Feed:
                 step_batches = accumulation
         source = replace(source, max_passes=max_passes)
 
-        reader = ShardReader(source, self._link, lockstep, self._recorder.timer, self._warnings)
+        reader = ShardReader(source, self._link, lockstep, self._timer, self._warnings)
         cleanup.callback(reader.close)
         corpus = reader.open()
         if shards is not None:
