@@ -86,7 +86,7 @@ nav:
           - method/extending.md
           - method/lab.md
           - method/design.md
-      - method/data.md
+          - method/data.md
           - repository/CONTRIBUTING.md
   - Reference:
       - reference/api.md

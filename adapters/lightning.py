@@ -127,7 +127,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._checkpoint_ends_epoch = False
         """Whether the checkpoint follows an epoch's last batch. Lightning also counts an epoch that was cut short."""
         self._epochs: RunEpochs | None = None
-        """Set if the learners share the job and its rows. Epochs and validation then follow the run instead of this learner."""
+        """Set if the learners share the job and its rows. Epochs and validation then follow the run."""
         self._top_k_steps: dict[str, int] = {}
         """By state key, the step of each ModelCheckpoint's latest turn to save a file other than `last.ckpt`."""
         self._loaders: Any = None

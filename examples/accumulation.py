@@ -1,32 +1,22 @@
 """Gradient accumulation, which the learners divide among themselves. Start its run without --steps."""
 
-import math
-
 import decoupled_diloco
 import torch
 from project import device, examples, new_model
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader
 
-BATCH_SIZE, ACCUMULATION = 512, 4
-
 model = new_model()
 optimizer = torch.optim.AdamW(model.parameters())
-steps_per_epoch = math.ceil(len(examples) / (BATCH_SIZE * ACCUMULATION))
-length = {"epochs": 50, "steps_per_epoch": steps_per_epoch, "dataset_size": len(examples)}
-with decoupled_diloco.join(model, optimizer, accumulation_steps=ACCUMULATION, **length) as session:
-    loader, tokens = DataLoader(examples, BATCH_SIZE, sampler=session.sampler(examples)), 0
-    while not session.finished:
-        for index, (x, y) in enumerate(loader):
-            accumulation = session.accumulation_steps(index)
+loader = DataLoader(examples, batch_size=512, shuffle=True)
+job = decoupled_diloco.Job(epochs=50, dataset_size=len(examples), batch_size=4 * 512, accumulation=4)
+with decoupled_diloco.join(model, optimizer, job=job) as session:
+    for micro_batches in session.steps(loader):
+        for x, y in micro_batches:
             loss = mse_loss(model(x.to(device)), y.to(device))
-            (loss / accumulation).backward()
-            tokens += len(x)
-            if (index + 1) % accumulation == 0 or index + 1 == len(loader):
-                for group in optimizer.param_groups:
-                    group["lr"] = session.learning_rate(lambda done: 1e-2 * (1 - done))
-                optimizer.step()
-                optimizer.zero_grad()
-                if not session.step(tokens=tokens, loss=loss):
-                    break
-                tokens = 0
+            (loss / len(micro_batches)).backward()
+        for group in optimizer.param_groups:
+            group["lr"] = session.learning_rate(lambda done: 1e-2 * (1 - done))
+        optimizer.step()
+        optimizer.zero_grad()
+        session.step(tokens=sum(len(x) for x, _ in micro_batches), loss=loss)

@@ -22,7 +22,7 @@ model = LlavaForConditionalGeneration(
     LlavaConfig(vision_config=vision, text_config=text, image_token_index=IMAGE, vision_feature_layer=-1)
 ).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
-with decoupled_diloco.join(model, optimizer, steps=400, loss_should_fall=True) as session:
+with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=400), loss_should_fall=True) as session:
     torch.manual_seed(session.data_seed)
     schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
     while True:

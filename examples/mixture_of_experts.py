@@ -44,7 +44,7 @@ if __name__ == "__main__":
     training, held_out = torch.frombuffer(bytearray(SOURCE), dtype=torch.uint8).split(len(SOURCE) * 9 // 10)
     model = new_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
-    with decoupled_diloco.join(model, optimizer, steps=300, loss_should_fall=True) as session:
+    with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=300), loss_should_fall=True) as session:
         torch.manual_seed(session.data_seed)
         schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
         while True:

@@ -35,7 +35,7 @@ model = new_model()
 model.load_state_dict(load_file(sys.argv[1]))  # before join(): a new run starts from its first learner's weights
 print(f"pretrained loss {forward(held_out)[0].item():.3f}")
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
-with decoupled_diloco.join(model, optimizer, steps=100, loss_should_fall=True) as session:
+with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=100), loss_should_fall=True) as session:
     torch.manual_seed(session.data_seed)
     schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
     while True:

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+from functools import partial
 from pathlib import Path
 
 import decoupled_diloco
@@ -37,6 +38,12 @@ def read_rows(file):
     return torch.from_numpy(np.fromfile(file, np.uint16).astype(np.int64)).unfold(0, CONTEXT + 1, CONTEXT)
 
 
+def read_shard(files, index):
+    rows = read_rows(files[index])
+    order = torch.Generator().manual_seed(index)  # the same on every learner
+    return rows[torch.randperm(len(rows), generator=order)]
+
+
 def warmup_stable_decay(fraction):
     return min(0.01 + fraction / 0.05, 1.0, (1 - fraction) / 0.3)
 
@@ -51,11 +58,6 @@ def main():
     if not files:
         parser.error(f"{args.data} has no shards; write them with pretrain_data.py")
 
-    def open_shard(index):
-        order = torch.Generator().manual_seed(index)  # the same on every learner
-        rows = read_rows(files[index])
-        return DataLoader(rows, MICRO_BATCH_SIZE, shuffle=True, generator=order, num_workers=args.workers)
-
     device = "cuda" if torch.cuda.is_available() else "cpu"
     if device == "cuda":
         torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")))
@@ -69,12 +71,12 @@ def main():
         model = nn.parallel.DistributedDataParallel(model)
 
     accumulation = max(1, BATCH_SIZE // (MICRO_BATCH_SIZE * ranks))
-    budget = {"steps": args.steps, "share_steps": True, "accumulation_steps": accumulation}
-    budget["global_batch_size"] = MICRO_BATCH_SIZE * ranks * accumulation  # rounding can make it differ by site
-    with decoupled_diloco.join(model, optimizers, optional=True, loss_should_fall=True, **budget) as session:
-        batches = session.shards(len(files), open_shard)
-        while not session.finished:
-            micro_batches = [next(batches) for _ in range(session.accumulation_steps())]
+    batch_size = MICRO_BATCH_SIZE * ranks * accumulation  # rounding can make it differ by site
+    job = decoupled_diloco.Job(steps=args.steps, batch_size=batch_size, accumulation=accumulation)
+    shards = decoupled_diloco.Shards(len(files), partial(read_shard, files))
+    loader = DataLoader(shards, MICRO_BATCH_SIZE, num_workers=args.workers)
+    with decoupled_diloco.join(model, optimizers, job=job, optional=True, loss_should_fall=True) as session:
+        for micro_batches in session.steps(loader):
             for rows in micro_batches:
                 loss = model(rows.to(device))
                 (loss / len(micro_batches)).backward()

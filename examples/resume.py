@@ -10,26 +10,26 @@ from torch.nn.functional import mse_loss
 model = new_model()
 optimizer = torch.optim.AdamW(model.parameters())
 file = Path("checkpoint.pt")
-start = {}
+start = 0.0
 if file.exists():
     checkpoint = torch.load(file, weights_only=True)
     model.load_state_dict(checkpoint["model"])
     optimizer.load_state_dict(checkpoint["optimizer"])
-    start = checkpoint["start"]
+    start = checkpoint["progress"]
 
-with decoupled_diloco.join(model, optimizer, steps=400, optional=True, **start) as session:
-    for x, y in batches(session.data_seed):
+job = decoupled_diloco.Job(steps=400, start=start)
+with decoupled_diloco.join(model, optimizer, job=job, optional=True) as session:
+    for [(x, y)] in session.steps(batches(session.data_seed)):
         for group in optimizer.param_groups:
             group["lr"] = session.learning_rate(lambda done: 3e-3 * (1 - done))
         loss = mse_loss(model(x), y)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        if not session.step(tokens=len(x), loss=loss):
-            break
-        if session.should_checkpoint() and session.is_main_learner:
+        session.step(tokens=len(x), loss=loss)
+        if session.should_checkpoint() and session.is_main_learner and not session.finished:
             with session.global_weights():
                 state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
-                state["start"] = {"start_fraction": session.progress.fraction, "start_delay": session.progress.delay}
+                state["progress"] = session.progress.state_dict()
                 torch.save(state, file.with_suffix(".tmp"))
             file.with_suffix(".tmp").replace(file)

@@ -212,7 +212,7 @@ def join(
     Examples:
         ```python
         with decoupled_diloco.join(model, optimizer, job=Job(steps=1200)) as session:
-            for ((inputs, targets),) in session.steps(loader):
+            for [(inputs, targets)] in session.steps(loader):
                 lr = session.learning_rate(lambda fraction: 3e-4 * (1 - fraction))
                 loss = train_one_step(model, optimizer, inputs, targets, lr)
                 session.step(tokens=targets.numel(), loss=loss)
@@ -243,8 +243,8 @@ def join(
     has_fixed_name = target.name is not None
     address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
     loaded = LoadedWeights(model, entries, in_mesh=mesh is not None)
-    start = {"start_fraction": float(job.start_fraction), "start_delay": float(job.start_delay)}
-    provenance = replace(provenance_of(model, loaded.id), **start)
+    provenance = provenance_of(model, loaded.id)
+    provenance = replace(provenance, start_fraction=float(job.start_fraction), start_delay=float(job.start_delay))
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         address,
@@ -627,9 +627,10 @@ class Session:
     def accumulation_steps(self, batch_index: int = 0) -> int:
         """Return the number of micro-batches to accumulate in the current optimizer step. Divide the loss by it.
 
-        Learners that share a job divide its `accumulation` by their speeds, so that together they
-        keep the script's batch (see docs/train/run-length.md). steps() calls this method for you. Otherwise, that number is returned unchanged. The result
-        stays the same until the optimizer has stepped and step() has been called, and is equal on all ranks.
+        A loop over steps() does not need this method. Learners that share a job divide its `accumulation` by their
+        speeds, so that together they keep the script's batch (see docs/train/run-length.md). Otherwise, that number is
+        returned unchanged. The result stays the same until the optimizer has stepped and step() has been called, and is
+        equal on all ranks.
 
         Args:
             batch_index: The index of the next micro-batch, if the loop steps whenever `(batch_index + 1) % result` is

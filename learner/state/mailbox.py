@@ -28,10 +28,10 @@ from ...common.errors import DilocoError
 from ...common.net.messages import Call, SyncerHeartbeat, Who
 from ...common.tensors.device import Events
 from ...common.tensors.fragments import Plan
-from ..data.row_tally import RowTally
 from .connection_report import ConnectionReport
 from .counters import Counts
 from .logged_metrics import PendingMetrics
+from .row_tally import RowTally
 from .timing import Progress, RunClock, StepTimes
 from .work import Orders, Work
 

@@ -49,7 +49,7 @@ class Orders(NamedTuple):
         if quota is not None:
             # Never assume that the others are faster. After two steps of compiling, the syncer may believe that they
             # are fifty times as fast, and a few ordinary steps would then move this learner's schedule to its end for
-            # good. A learner that really is slow loses nothing, because heartbeats bring it up to date during its steps.
+            # good. A learner that really is slow loses nothing, because heartbeats update it during its steps.
             learners = sum(each.quota is not None for each in heartbeat.assignments)
             quota = quota._replace(speedup=min(quota.speedup, learners))
         return cls(job, state, quota, own.lease)
@@ -178,7 +178,7 @@ class Work:
 
     @property
     def step_work(self) -> float:
-        """The work in the script's whole batch: its positions of the table or, without one, its part of a first step."""
+        """The work in the script's whole batch, in the unit of `SharedJob.total` or else in positions of the table."""
         if (shared := self.orders.job) is not None:
             return shared.step_work(shared.epochs_per_step(self.job))
         return self.table_size * min(self.job.epochs_per_step, 1.0)

@@ -34,7 +34,7 @@ EXPIRY_STEPS = 32
 whichever is longer."""
 UNTIMED_STEP_SECONDS = 1.0
 UNTIMED_STEP_ROWS = 4.0
-"""The time and, for shards, the size that are assumed of a step until one is measured. A faster reader asks for more."""
+"""The time and, for shards, the size that are assumed of a step until one is measured. A fast reader asks again."""
 MAX_UNUSED_CORPORA = 64
 """Limits the stored state. A random stream has a new identity after each restart of its learner."""
 

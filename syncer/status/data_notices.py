@@ -22,7 +22,8 @@ class DataNotices:
     def due(self, rounds: Rounds) -> list[tuple[str, str]]:
         """Return the kind and the text of each new message."""
         streams = rounds.division.streams
-        found = {"data_plan": _describe(stream) for stream in streams if len(stream.learners) > 1}
+        divided = [stream for stream in streams if len(stream.learners) > 1]
+        found = {"data_plan": _describe(divided[0])} if divided else {}
         counts = ReadCounts.total(*(stream.counts for stream in streams))
         has_planned_passes = rounds.shared is not None and rounds.shared.job.has_epochs and rounds.shared.job.epochs > 1
         if counts.repeated_rows > NOTABLE_SHARE * counts.rows and not has_planned_passes:

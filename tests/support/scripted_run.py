@@ -12,12 +12,13 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.config import RunSettings, ScriptLength, SyncerConfig
+from decoupled_diloco.common.config import RunSettings, SyncerConfig
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.hardware import Hardware
 from decoupled_diloco.common.net.messages import Message
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.session import Session
-from decoupled_diloco.learner.state.identity import Identity
+from decoupled_diloco.learner.state.identity import Identity, Script
 from decoupled_diloco.syncer.guard import Guard
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
@@ -96,7 +97,7 @@ class Run:
     def add(
         self,
         name: str,
-        length: ScriptLength,
+        declared: Job | Script,
         script: Callable[[Learner], object],
         at: float = 0.0,
         data_hash: str = "",
@@ -109,7 +110,7 @@ class Run:
             name=name,
             incarnation=len(self.learners) + 1,
             layout=layout,
-            length=length,
+            script=declared if isinstance(declared, Script) else Script(declared),
             data_hash=data_hash,
             hardware=hardware or Hardware(name[:16]),
         )

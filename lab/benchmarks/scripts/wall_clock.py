@@ -88,15 +88,10 @@ def train_in_lockstep(job: TrainingJob, problem: Problem, rank: int, ranks: int)
 def train_in_run(job: TrainingJob, problem: Problem, address: str) -> int:
     optimizer, dataset = optimizer_for(job, problem.model), problem.train[0]
     micro_batch = job.batch_size // job.accumulation_steps
-    with decoupled_diloco.join(
-        problem.model,
-        optimizer,
-        address=address,
-        epochs=1,
-        steps_per_epoch=job.steps,
-        dataset_size=len(dataset),
-        accumulation_steps=job.accumulation_steps,
-    ) as session:
+    declared = decoupled_diloco.Job(
+        epochs=1, dataset_size=len(dataset), batch_size=job.batch_size, accumulation=job.accumulation_steps
+    )
+    with decoupled_diloco.join(problem.model, optimizer, job=declared, address=address) as session:
         order = chain.from_iterable(repeat(session.sampler(dataset)))
         while rows := list(islice(order, session.accumulation_steps() * micro_batch)):
             loss = train_step(problem, optimizer, rows, session.learning_rate(job.rate))

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import islice, pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
+from decoupled_diloco import Job, Shards
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.tape import read_tape
-from decoupled_diloco.learner.length import script_length
+from decoupled_diloco.learner.state.identity import Script
 from diloco_lab.simulator.network import VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
 from scripted_run import Learner, LossyPath, Run
@@ -48,6 +49,8 @@ class Corpus:
         read_seconds: float = 0.0,
         max_passes: int | None = None,
         shared_data: bool = True,
+        endless: bool = False,
+        reads: Callable[[Learner, int], Iterator[list[Row]]] | None = None,
     ) -> Learner:
         def open_shard(me: Learner, shard: int) -> Iterator[list[Row]]:
             self.opened[name].append(shard)
@@ -59,34 +62,26 @@ class Corpus:
 
         def train(me: Learner) -> None:
             session = me.session
-            batches = session.shards(
-                len(self.lengths), partial(open_shard, me), batch_size=batch_size, max_passes=max_passes
+            shards = Shards(
+                len(self.lengths), partial(reads or open_shard, me), endless=endless, rows_per_item=batch_size
             )
-            while rows := [row for batch in islice(batches, session.accumulation_steps()) for row in batch]:
+            for micro_batches in session.steps(shards, max_passes=max_passes):
+                rows = [row for batch in micro_batches for row in batch]
                 self.rows[name] += rows
                 me.spend(seconds * len(rows))
                 self.step_times[name].append(me.network.now)
                 session.learning_rate(lambda fraction: 1 - fraction)
                 for parameter in me.model.parameters():
                     parameter.data += 1
-                if not session.step(len(rows)):
-                    break
+                session.step(len(rows))
                 if session.local_steps == stops_at:
                     if is_killed:
                         me.link.abandon()
                     return
-            session.finish()
 
-        length = script_length(
-            self.budget // self.accumulation,
-            None,
-            None,
-            shared_data=shared_data,
-            accumulation_steps=self.accumulation,
-            share_steps=True,
-            global_batch_size=batch_size * self.accumulation,
-        )
-        return self.run.add(name, length, train, at)
+        steps = self.budget // self.accumulation
+        job = Job(steps=steps, batch_size=batch_size * self.accumulation, accumulation=self.accumulation)
+        return self.run.add(name, Script(job, shared_data), train, at)
 
     def finish(self) -> tuple[int, int]:
         """Return the number of trained rows, and of distinct ones."""
@@ -170,7 +165,8 @@ def test_a_new_learner_opens_one_shard_to_continue_where_another_left() -> None:
     corpus.add("b", at=60)
     assert corpus.finish() == (1200, 1200)
     assert corpus.rows["b"][0] == (18, 20)
-    assert corpus.opened["b"] == list(range(18, 24))
+    probed = [0, 0, 13, 13, 26, 26, 39, 39]
+    assert corpus.opened["b"] == [*probed, *range(18, 24)]
 
 
 def test_a_shortened_run_ends_with_its_new_budget() -> None:
@@ -245,10 +241,9 @@ def test_a_learner_with_another_number_of_shards_gets_an_error() -> None:
 
     def join_with_fewer(me: Learner) -> None:
         with pytest.raises(SettingError, match="has 15 shards, but the run has 16"):
-            me.session.shards(15, range)
+            next(me.session.steps(Shards(15, range)))
 
-    assert first.link.me.length is not None
-    corpus.run.add("b", first.link.me.length, join_with_fewer, at=3)
+    corpus.run.add("b", first.link.me.script, join_with_fewer, at=3)
     corpus.finish()
     assert corpus.rows["a"][:400] == [divmod(row, 100) for row in range(400)]
 
@@ -266,21 +261,102 @@ def test_a_shard_that_raises_is_continued_by_another_learner() -> None:
     corpus = Corpus([100] * 16, 800, 1)
     first = corpus.add("a")
 
-    def damaged(shard: int) -> Iterator[Row]:
-        yield shard, 0
+    def damaged(shard: int) -> Iterator[list[Row]]:
+        yield [(shard, 0)]
         raise OSError("truncated")
 
     def fail(me: Learner) -> None:
-        batches = me.session.shards(16, damaged)
-        assert next(batches) == (1, 0)
-        for _ in range(2):
-            with pytest.raises(OSError, match="truncated"):
-                next(batches)
+        with pytest.raises(OSError, match="truncated"):
+            next(me.session.steps(Shards(16, damaged)))
 
-    assert first.link.me.length is not None
-    corpus.run.add("b", first.link.me.length, fail, at=1)
+    corpus.run.add("b", first.link.me.script, fail, at=1)
     corpus.finish()
-    assert [row for shard, row in corpus.rows["a"] if shard == 1] == list(range(1, 100))
+    assert [row for shard, row in corpus.rows["a"] if shard == 1] == list(range(100)), "no step had trained on row 0"
+
+
+@pytest.mark.parametrize("order", [[1, 0, 3, 2, 5, 4, 7, 6], [3, 7, 0, 5, 1, 6, 2, 4]], ids=["swapped", "shuffled"])
+def test_shards_in_another_order_are_refused_before_training(order: list[int]) -> None:
+    corpus = Corpus([100] * 8, 800, 1)
+    first = corpus.add("a")
+
+    def join_unsorted(me: Learner) -> None:
+        shards = Shards(8, lambda index: ([(order[index], row)] for row in range(100)))
+        with pytest.raises(SettingError, match="begin with other rows"):
+            next(me.session.steps(shards))
+
+    corpus.run.add("b", first.link.me.script, join_unsorted, at=1)
+    assert corpus.finish() == (800, 800)
+
+
+def test_shards_with_random_augmentation_are_not_refused() -> None:
+    noise = Random(0)
+
+    def augmented(_: Learner, shard: int) -> Iterator[list[Row]]:
+        return ([(shard, row + 1000 * noise.randrange(1000))] for row in range(100))
+
+    corpus = Corpus([100] * 8, 400)
+    corpus.run.finish(corpus.add("a", reads=augmented), corpus.add("b", reads=augmented))
+
+
+@pytest.mark.parametrize(("is_declared", "distinct"), [(True, 2400), (False, 300)])
+def test_endless_shards_each_give_their_part_or_get_a_warning(distinct: int, *, is_declared: bool) -> None:
+    def cycled(_: Learner, shard: int) -> Iterator[list[Row]]:
+        return ([(shard, row % 150)] for row in count())
+
+    corpus = Corpus([150] * 16, 2400)
+    for name in "ab":
+        corpus.add(name, reads=cycled, endless=is_declared)
+    assert corpus.finish() == pytest.approx((2400, distinct), rel=0.02)
+    assert corpus.warnings == (set() if is_declared else {"rows_repeated"})
+
+
+def test_extra_work_continues_each_endless_shard() -> None:
+    corpus = Corpus([0] * 8, 800, 4, accumulation=1)
+    for name in "abcd":
+        corpus.add(name, seconds=0.3, reads=lambda _, shard: ([(shard, row)] for row in count()), endless=True)
+    trained, distinct = corpus.finish()
+    assert distinct == trained == pytest.approx(1270, rel=0.03)
+    assert not corpus.warnings
+
+
+@pytest.mark.parametrize("seconds", [(0.05, 0.05), (0.05, 0.15), (0.002, 0.003, 0.01), (0.3, 0.2, 0.2, 0.5)], ids=str)
+def test_a_stream_with_a_new_order_at_each_opening_is_read_once(seconds: tuple[float, ...]) -> None:
+    rows = 2400 if min(seconds) > 0.01 else 12_000
+    openings = Counter[str]()
+
+    def reshuffled(me: Learner, _: int) -> Iterator[list[Row]]:
+        openings[me.session.name] += 1
+        return ([(0, row)] for row in Random(openings[me.session.name]).sample(range(rows), rows))
+
+    corpus = Corpus([rows], rows, len(seconds), accumulation=8)
+    for name, each in zip("abcd", seconds, strict=False):
+        corpus.add(name, seconds=each, reads=reshuffled)
+    trained, distinct = corpus.finish()
+    assert 0.97 * rows <= distinct <= trained <= 1.03 * rows
+
+
+def test_shards_that_are_read_below_the_quorum_are_trained_again() -> None:
+    corpus = Corpus([100] * 8, 800, quorum=2)
+    corpus.add("a", stops_at=50, is_killed=False)
+    corpus.add("b")
+    corpus.add("c", at=30)
+    corpus.finish()
+    late = {*corpus.rows["a"], *corpus.rows["b"][:100], *corpus.rows["c"]}
+    assert len(corpus.rows["c"]) == pytest.approx(300, rel=0.1)
+    assert len(late) == pytest.approx(500, rel=0.1)
+
+
+def test_the_shard_of_a_hung_learner_goes_to_another() -> None:
+    def hanging(me: Learner, shard: int) -> Iterator[list[Row]]:
+        for row in range(100):
+            me.spend(1000 if row == 50 else 0)
+            yield [(shard, row)]
+
+    corpus = Corpus([100] * 8, 800)
+    corpus.add("a")
+    corpus.add("b", reads=hanging)
+    trained, distinct = corpus.finish()
+    assert 0.99 * 800 <= distinct <= trained <= 1.01 * 800
 
 
 @pytest.mark.parametrize(
@@ -300,7 +376,7 @@ def test_equal_first_losses_reveal_duplicated_work(first: list[float], second: l
 
     corpus = Corpus([], 0, steps=30)
     for name, losses in ("a", first), ("b", second):
-        corpus.run.add(name, script_length(None, None, None, shared_data=True), partial(train, losses))
+        corpus.run.add(name, Job(), partial(train, losses))
     corpus.finish()
     assert ("duplicate_batches" in corpus.warnings) == warns
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from decoupled_diloco.common.net.messages import LoaderKind
 from decoupled_diloco.learner.data.row_hashes import RowHasher
-from decoupled_diloco.learner.data.row_tally import RowTally
+from decoupled_diloco.learner.state.row_tally import RowTally
 from decoupled_diloco.syncer.data.distinct_rows import MAX_ENTRIES, DistinctRows, Estimate
 from facts import assert_mentions
 
