@@ -48,6 +48,8 @@ class _Worker:
     counted_steps: float = 0.0
     counts: ReadCounts = ReadCounts()
     quota: Quota | None = None
+    quota_at: float = -math.inf
+    """When it was last given a quota."""
     corpus: Corpus | None = None
     is_suspended: bool = False
     report: DataReport | None = None
@@ -124,7 +126,7 @@ class Division:
         self._set_demands(working, active, step_seconds)
         if self.progress is not None:
             sharing = self._job_workers(everyone, now) if has_quorum else []
-            self._set_quotas(self.progress, sharing, active, step_seconds)
+            self._set_quotas(self.progress, sharing, active, step_seconds, now)
         for allocator in self.allocators.values():
             self.refills += allocator.refill(max(LEASE_SECONDS, LEASE_STEPS * step_seconds), steps_left * step_seconds)
         self._forget_unused_corpora()
@@ -211,7 +213,9 @@ class Division:
         work = new_steps * progress.job.step_work(member.epochs_per_step)
         if self.has_job_data(member):
             progress.passes += work * progress.job.epochs / progress.job.total
-        if worker.quota is not None and not reads_table:
+        # A learner that has only missed a few heartbeats still gets its work merged.
+        had_quota = worker.quota is not None or (now - worker.quota_at < EXPIRY_SECONDS and not worker.is_suspended)
+        if had_quota and not reads_table:
             progress.credit(work)
 
     # --- assigning ---------------------------------------------------------------------------------------------------
@@ -226,8 +230,10 @@ class Division:
         """Return the rows that each of a learner's readers takes in one of its steps."""
         report = member.heartbeat.data if member.heartbeat else None
         if report is not None and report.corpus is not None:
-            is_measured = report.counts.rows and member.full_steps and report.cursors
-            rows = report.counts.rows / member.full_steps / len(report.cursors) if is_measured else UNTIMED_STEP_ROWS
+            rows = report.counts.rows / max(1, len(report.cursors))
+            if not (rows and member.step_seconds and member.full_steps):
+                return max(rows, UNTIMED_STEP_ROWS)
+            rows /= member.full_steps
         elif self.progress is not None:
             rows = self.progress.job.step_work(member.epochs_per_step)
         else:
@@ -265,7 +271,12 @@ class Division:
         return [member for member in eligible if member.wants_rows]
 
     def _set_quotas(
-        self, progress: JobProgress, sharing: list[Member], active: Collection[Who], untimed_step_seconds: float
+        self,
+        progress: JobProgress,
+        sharing: list[Member],
+        active: Collection[Who],
+        untimed_step_seconds: float,
+        now: float,
     ) -> None:
         """Replan the job for these learners, and give each a part of the remaining work that suits its speed."""
         previous = {who: worker.quota for who, worker in self._workers.items()}
@@ -307,6 +318,7 @@ class Division:
                 counted_steps=min(worker.counted_steps, MAX_COUNT),
                 last_step=min(worker.counted_steps + whole_steps * pace.batch_share, MAX_COUNT),
             )
+            worker.quota_at = now
             before = previous[member.who]
             reads_table = worker.corpus is not None and worker.corpus.is_table
             is_resumed = (
@@ -337,7 +349,9 @@ class Division:
         self._site = state["site"]
         self.allocators = {each.corpus.key: each for each in map(Allocator.from_json, state["allocators"])}
         for name, incarnation, steps, counts, quota in state["workers"]:
-            self._workers[name, incarnation] = _Worker(now, steps, ReadCounts(*counts), quota and Quota(*quota))
+            self._workers[name, incarnation] = _Worker(
+                advanced_at=now, counted_steps=steps, counts=ReadCounts(*counts), quota=quota and Quota(*quota)
+            )
 
     def continue_streams(self, state: Mapping[str, Any]) -> None:
         """Take over another run's place in its shards and streams. Its tables belong to its own job."""

@@ -1,35 +1,40 @@
-"""The assignment of shards survives any valid report."""
+"""The leases of shards survive any valid report."""
 
 from __future__ import annotations
 
+import json
 from itertools import pairwise
 
-from decoupled_diloco.common.data_shards import MAX_POSITION, MAX_SHARDS, SHARD_SIZE, ReadCounts, ShardReport
+import msgpack
+from decoupled_diloco.common.data.corpus import MAX_POSITION, MAX_SHARD_ROWS, MAX_SHARDS, Corpus, DataReport, ReadCounts
 from decoupled_diloco.common.net.messages import CHECKS, MAX_COUNT, LearnerHeartbeat, SyncerHeartbeat
+from decoupled_diloco.syncer.rounds.division import Division
 from decoupled_diloco.syncer.rounds.membership import Membership
-from decoupled_diloco.syncer.rounds.shared_streams import SharedStreams
 from hypothesis import given
 from hypothesis import strategies as st
 
-positions = st.sampled_from([0, 1, 500, SHARD_SIZE, MAX_POSITION - 1, MAX_POSITION]) | st.integers(0, MAX_POSITION)
-ranges = st.lists(positions, min_size=2, max_size=2, unique=True).map(lambda pair: tuple(sorted(pair)))
+positions = st.sampled_from([0, 1, 500, MAX_SHARD_ROWS, MAX_POSITION - 1, MAX_POSITION]) | st.integers(0, MAX_POSITION)
+ranges = st.lists(st.lists(positions, min_size=2, max_size=2, unique=True).map(sorted).map(tuple), max_size=3)
 counts = st.sampled_from([0, 1, MAX_COUNT])
+corpora = st.builds(Corpus, key=st.integers(0, 1), shards=st.sampled_from([1, 3, MAX_SHARDS]), shard_rows=counts)
 reports = st.builds(
-    ShardReport,
-    st.integers(0, 1),
-    st.sampled_from([1, 3, MAX_SHARDS]),
-    st.lists(positions, max_size=3),
-    st.lists(ranges, max_size=3),
-    st.builds(ReadCounts, counts, counts, counts, counts),
+    DataReport,
+    trained=ranges,
+    corpus=st.none() | corpora.map(lambda each: Corpus(each.key, each.shards, each.shard_rows)),
+    drawn=ranges,
+    cursors=st.lists(st.none() | positions, max_size=3),
+    counts=st.builds(ReadCounts, counts, counts, counts, counts),
+    is_waiting=st.booleans(),
 )
 
 
 @given(st.lists(reports, max_size=4))
-def test_false_reports_leave_an_honest_learner_with_valid_rows(false_reports: list[ShardReport]) -> None:
+def test_false_reports_leave_an_honest_learner_with_valid_rows(false_reports: list[DataReport]) -> None:
     members = Membership()
-    streams = SharedStreams()
+    division = Division()
+    honest = DataReport(corpus=Corpus(key=0, shards=3), cursors=(None, None), is_waiting=True)
     for false in false_reports:
-        for name, report in ("liar", false), ("honest", ShardReport(0, 3, (0, 0), (), ReadCounts())):
+        for name, report in ("liar", false), ("honest", honest):
             heartbeat = LearnerHeartbeat(
                 run="run",
                 name=name,
@@ -42,14 +47,14 @@ def test_false_reports_leave_an_honest_learner_with_valid_rows(false_reports: li
                 inner_seconds=1,
                 session_seconds=0,
                 since_first_step_seconds=1,
-                shards=report,
+                data=report,
             )
             members.join(name, 1, 0.0)
             members.heartbeat(heartbeat, 0.0)
-            streams.record(heartbeat.who, report)
-            streams.update(members, 100.0)
-        sent = CHECKS[SyncerHeartbeat]["shards"](list(map(tuple, streams.assignments())))
-        first, second = next(each.ranges for each in sent if each.name == "honest")
+            division.update(members, quorum=1, steps_left=100, returning=(), now=0.0)
+        sent = CHECKS[SyncerHeartbeat]["assignments"](msgpack.unpackb(msgpack.packb(division.assignments())))
+        first, second = next(each.lease.ranges for each in sent if each.name == "honest")
         assert first
         assert second
         assert all(before[1] <= after[0] for before, after in pairwise(sorted(first + second)))
+        Division().load_json(json.loads(json.dumps(division.to_json())), "auto", 0.0)
