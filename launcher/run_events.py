@@ -55,7 +55,7 @@ class RunEvents:
                 case "left_before_start":
                     self.external_learners.discard(name)
                     notes.append(str(event.get("message")))
-                case "data_differs" | "rows_differ" | "streams_differ" | "data_repeated" | "no_older_checkpoints":
+                case "data_differs" | "rows_differ" | "data_repeated" | "no_older_checkpoints":
                     notes.append(f"warning: {event.get('message')}")
                 case "rows_repeated":
                     notes.append(f"warning: {event.get('message')}")

@@ -110,7 +110,7 @@ class RunMetrics(_StoredMetrics):
     steps_total: int | None = None
     """Global steps of the whole run, T."""
     passes: float | None = None
-    """Passes over the data that all learners together have made so far, if they share epochs."""
+    """Passes over the data that all learners together have made so far, if they share the job."""
     passes_total: float | None = None
     """Passes over the data in the whole run, if the first learner's script has declared the size of an epoch."""
     distinct_rows: float | None = None
@@ -118,7 +118,7 @@ class RunMetrics(_StoredMetrics):
     loss_should_fall: bool | None = None
     """Whether a lower training loss is known to mean a better model, as declared by the run's first learner."""
     steps_per_second: float | None = None
-    """Global steps per second, if the learners share epochs. It rises with each learner that joins."""
+    """Global steps per second, if the learners share the job. It rises with each learner that joins."""
     lr_scaled: bool | None = None
     """Whether several learners have shared the epochs with a learning rate that --compensation has changed."""
     ended_early: str | None = None
@@ -206,15 +206,15 @@ class RunMetrics(_StoredMetrics):
     alone_steps: int | None = None
     """Optimizer steps that the fastest learner would have needed to do the same work alone."""
     alone_epochs: float | None = None
-    """Epochs of work that the single-learner estimate `alone_seconds` covers, if the learners share epochs."""
+    """Epochs of work that the single-learner estimate `alone_seconds` covers, if the learners share the job."""
     alone_tokens: int | None = None
-    """Tokens of work that the single-learner estimate `alone_seconds` covers, unless the learners share epochs."""
+    """Tokens of work that the single-learner estimate `alone_seconds` covers, unless the learners share the job."""
     model_name: str | None = None
     """The model's name and its adapter's rank, as far as they are known."""
     parameters: int | None = None
     """Number of trainable parameters."""
     dataset_rows: int | None = None
-    """Rows of the dataset, if the learners share epochs."""
+    """Rows of the dataset, if the learners share the job."""
     batch_sequences: int | None = None
     """Sequences in each step of the built-in learner."""
     peak_lr: float | None = None
@@ -269,7 +269,7 @@ class RunMetrics(_StoredMetrics):
 
     @property
     def passes_done(self) -> float | None:
-        """Passes over the data so far. Unless the learners share epochs, it is estimated from the global step."""
+        """Passes over the data so far. Unless the learners share the job, it is estimated from the global step."""
         if self.passes is None and self.passes_total and self.steps_total:
             return self.passes_total * (self.step or 0) / self.steps_total
         return self.passes

@@ -45,7 +45,7 @@ def site_of(hello: Hello) -> str:
 
 
 def differ_in_rows(hellos: Sequence[Hello], compensation: Compensation) -> bool:
-    """Return whether learners that would share epochs have datasets of different lengths."""
+    """Return whether learners that would share a job have datasets of different lengths."""
     return len({hello.dataset_size for hello in hellos if shared_job_of(hello, compensation)} - {0}) > 1
 
 

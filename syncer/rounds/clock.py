@@ -57,7 +57,7 @@ def about_to_begin(member: Member, now: float) -> bool:
 class Clock:
     """Tracks the run's global step and its duration, and decides when each round opens and begins.
 
-    Rounds follow time. The global step counts the pacer's steps (length.py), or the rows of shared epochs.
+    Rounds follow time. The global step counts the pacer's steps (pacing.py), or the work of a shared job.
 
     Args:
         settings: The run's settings.

@@ -138,7 +138,7 @@ class OutlierMonitor:
         return (
             f"the global model may not serve {name}, which has {self.shares[name]:.0%} of the weight: its training "
             f"loss is {own.recent:.3g}, while that of {heaviest} has fallen to {other.recent:.3g}. To weigh all sites "
-            """equally, start a new run with dataset_size=1 at each (--join-options '{"dataset_size": 1}')"""
+            """equally, start a new run with dataset_size=1 at each (--join-options '{"job": {"dataset_size": 1}}')"""
         )
 
     def record_divergence(self, name: str) -> None:

@@ -30,7 +30,7 @@ class _Spec(NamedTuple):
 _RUN = (
     _Spec("diloco_run_step", "step", "Global step."),
     _Spec("diloco_run_target_steps", lambda run: run.steps_total or None, "Length of the run in global steps."),
-    _Spec("diloco_run_passes", "passes", "Passes over the data by all learners, if they share epochs."),
+    _Spec("diloco_run_passes", "passes", "Passes over the data by all learners, if they share the job."),
     _Spec("diloco_run_target_passes", "passes_total", "Passes that the whole run takes with its current learners."),
     _Spec("diloco_run_term", "term", "Increases with each start or takeover of a syncer."),
     _Spec("diloco_run_sync_every_steps", "sync_every", "Global steps between two merges of the same fragment."),
