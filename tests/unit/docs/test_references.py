@@ -66,7 +66,7 @@ OTHERS_OPTIONS = {
 OTHERS_NAMES = {"ps", "scp", "exited", "run1", "run10", "_bytes", "num_train_epochs", "warmup_steps"}
 """Commands and options of other programs, a container's state, examples, and the ending of a name."""
 OTHERS_NAMES |= {"lora_mlp_kernel", "lora_qkv_kernel", "lora_o_kernel", "SoftmaxLoss"}
-OTHERS_NAMES |= {"interleave_datasets", "limit_train_batches"}
+OTHERS_NAMES |= {"interleave_datasets", "limit_train_batches", "StatefulDataLoader"}
 
 
 @cache
@@ -220,7 +220,8 @@ def test_options_that_are_named_exist() -> None:
 
 
 def test_names_between_backticks_are_in_the_code() -> None:
-    assert stale(unknown_names, [*PAGES, *CODE]) == []
+    current = [page for page in PAGES if page.name != "CHANGELOG.md"]  # it also names what was removed
+    assert stale(unknown_names, [*current, *CODE]) == []
 
 
 def test_redis_keys_are_those_of_the_registry() -> None:
