@@ -348,6 +348,8 @@ class Division:
         self._initial_learners = state["initial_learners"]
         self._site = state["site"]
         self.allocators = {each.corpus.key: each for each in map(Allocator.from_json, state["allocators"])}
+        if self.progress is not None and (table := self._job_table) is not None:
+            table.rows_left = math.ceil(self.progress.remaining)  # or learners that have done their part would go on
         for name, incarnation, steps, counts, quota in state["workers"]:
             self._workers[name, incarnation] = _Worker(
                 advanced_at=now, counted_steps=steps, counts=ReadCounts(*counts), quota=quota and Quota(*quota)
