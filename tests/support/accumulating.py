@@ -87,15 +87,10 @@ def peer(address: str) -> Iterator[None]:
     """Train the same job in a plain loop in the background, until the block exits."""
 
     def loop() -> None:
-        length: dict[str, Any] = {
-            "steps": STEPS,
-            "steps_per_epoch": STEPS,
-            "dataset_size": len(ROWS),
-            "share_steps": True,
-        }
-        with decoupled_diloco.join(
-            Model(), None, address=address, accumulation_steps=ACCUMULATION, **length
-        ) as session:
+        job = decoupled_diloco.Job(
+            steps=STEPS, dataset_size=len(ROWS), batch_size=ACCUMULATION, accumulation=ACCUMULATION
+        )
+        with decoupled_diloco.join(Model(), None, address=address, job=job) as session:
             while not done.wait(MICRO_BATCH_SECONDS * session.accumulation_steps()):
                 session.step(session.accumulation_steps())
 

@@ -150,7 +150,9 @@ def three_learners() -> dict[str, Any]:
             return {
                 "error": error_of(lambda: decoupled_diloco.join(model, optimizer, address=address, process_group=group))
             }
-        with decoupled_diloco.join(wrapped, optimizer, address=address, steps=6, process_group=group) as session:
+        with decoupled_diloco.join(
+            wrapped, optimizer, address=address, job=decoupled_diloco.Job(steps=6), process_group=group
+        ) as session:
             before = gathered(model)
             for rows in islice(batches(session.data_rank, session.data_world_size), 2):
                 session.step(rows.numel(), step_on(wrapped, optimizer, rows))
@@ -197,7 +199,7 @@ def ending(how: str) -> dict[str, Any]:
     with (
         real_run(open_length=True) as address,
         patch.dict(os.environ, DILOCO_MAY_STOP="1"),
-        decoupled_diloco.join(model, optimizer, address=address, steps=6) as session,
+        decoupled_diloco.join(model, optimizer, address=address, job=decoupled_diloco.Job(steps=6)) as session,
         model.join() if isinstance(model, DistributedDataParallel) else nullcontext(),
     ):
         length = session.progress.steps

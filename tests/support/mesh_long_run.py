@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from decoupled_diloco import join
+from decoupled_diloco import Shards, join
 from torch.distributed import checkpoint
 from waiting import pace
 
@@ -34,7 +34,8 @@ def main(folder: Path, address: str) -> None:
     optimizer = Sliced(model.parameters(), {"lr": 0.1})
     seen: dict[str, Any] = {"rows": [], "is_main": []}
     with join(model, optimizer, address=address) as session:
-        for row in session.shards(len(LENGTHS), lambda i: [(i, n) for n in range(LENGTHS[i])], max_passes=1):
+        shards = Shards(len(LENGTHS), lambda i: [(i, n) for n in range(LENGTHS[i])])
+        for (row,) in session.steps(shards, max_passes=1):
             model(torch.randn(4)).square().sum().backward()
             optimizer.step()
             pace(0.1)

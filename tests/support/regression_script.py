@@ -32,7 +32,7 @@ def evaluate(model: nn.Module) -> float:
 def main(breaks_at: int) -> None:
     model = new_model()
     optimizer = torch.optim.Adam(model.parameters())
-    with decoupled_diloco.join(model, optimizer, steps=STEPS) as session:
+    with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=STEPS)) as session:
         print(f"starts at step {session.progress.step} with loss {evaluate(model)}")
         generator, is_running = torch.Generator().manual_seed(session.data_seed), True
         # As in most scripts, a worker process is involved, which a signal to the process group kills.

@@ -11,9 +11,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from decoupled_diloco.adapters.shared_batches import SharedBatches
-from decoupled_diloco.common.epochs import Job, JobState, Range
-from decoupled_diloco.learner.state.row_queue import Assignment, RowQueue
+from decoupled_diloco.common.data.corpus import Corpus, Lease
+from decoupled_diloco.common.data.job import Job
+from decoupled_diloco.common.data.plan import JobState, Quota, SharedJob
+from decoupled_diloco.common.data.ranges import Range
+from decoupled_diloco.learner.data.batch_sampler import SharedBatches
+from decoupled_diloco.learner.state.work import Orders, Work
 from torch.utils.data import BatchSampler, RandomSampler, SubsetRandomSampler
 
 ROWS = 50
@@ -60,19 +63,21 @@ class OnePerDataset:
 
 def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
     """Return the batches that a learner trains on until it has completed its positions."""
-    queue, batches = RowQueue(), []
-    queue.assign(Assignment(Job(ROWS, 2, 2 * ROWS, 26), JobState(0, 0, 2, 1), 2, ranges))
-    shared = SharedBatches(sampler, queue, ROWS, run_seed=0)
+    work, batches = Work(), []
+    work.declare(Job(steps=26, epochs=2, dataset_size=ROWS))
+    lease = Lease(Corpus(key=-1, shard_rows=ROWS, is_table=True), (ranges,), is_last=True)
+    work.assign(Orders(SharedJob.of(work.job, "auto"), JobState(0, 2, 1), Quota(2, 0.5, 0, 13), lease))
+    shared = SharedBatches(sampler, work, ROWS, run_seed=0)
     assert shared.checksum() is not None
     shared.reorders_epochs = True
-    while not queue.is_exhausted:
+    while not work.is_exhausted:
         for batch, _ in itertools.pairwise(itertools.chain(shared, [[]])):  # reads one batch ahead
             batches.append(batch)
             shared.count_trained(1)
-            queue.count_step()
-            if queue.is_exhausted:
+            work.count_step()
+            if work.is_exhausted:
                 break
-    assert (queue.trained, queue.is_miscounted) == (ranges, False)
+    assert (work.table.trained, work.is_miscounted) == (ranges, False)
     return batches
 
 
@@ -121,7 +126,7 @@ def test_an_order_that_cannot_be_repeated_is_detected_and_the_generators_are_res
     def states() -> object:
         return random.getstate(), torch.get_rng_state().tolist(), sampler.rng.bit_generator.state
 
-    before, shared = states(), SharedBatches(sampler, RowQueue(), ROWS, run_seed=0)
+    before, shared = states(), SharedBatches(sampler, Work(), ROWS, run_seed=0)
     assert shared.checksum() is None
     assert states() == before
     assert isinstance(deepcopy(shared), Unrepeatable)

@@ -20,7 +20,8 @@ from decoupled_diloco.common.config import (
     RunSettings,
     TaskSettings,
 )
-from decoupled_diloco.common.epochs import AssignedRows, Job, JobState
+from decoupled_diloco.common.data.corpus import MAX_SHARDS, Assignment, Corpus, DataReport, Lease, ReadCounts
+from decoupled_diloco.common.data.plan import JobState, Quota, SharedJob
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.hardware import ALL_CORES, Hardware
 from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, split
@@ -71,6 +72,15 @@ def tuples(inner: st.SearchStrategy[Any], limit: int = 5) -> st.SearchStrategy[t
 
 
 RANGES = tuples(st.sets(COUNTS, min_size=2, max_size=2).map(sorted).map(tuple))
+AMOUNTS = st.floats(0, MAX_COUNT)
+STREAMS = st.builds(Corpus, COUNTS, st.integers(1, MAX_SHARDS), COUNTS, st.just(False), INCARNATIONS, tuples(AMOUNTS))
+TABLES = st.builds(Corpus, st.integers(-(2**32), -1), st.just(1), INCARNATIONS, st.just(True), st.just(1), st.just(()))
+QUOTAS = st.builds(Quota, st.floats(1, 1e4), st.floats(0, 1), AMOUNTS, AMOUNTS)
+LEASES = st.builds(Lease, STREAMS | TABLES, tuples(RANGES, 2), *[st.booleans()] * 3, COUNTS, INCARNATIONS)
+READ_COUNTS = st.builds(ReadCounts, COUNTS, COUNTS, COUNTS, COUNTS)
+REPORTS = st.builds(
+    DataReport, RANGES, st.none() | STREAMS, RANGES, tuples(st.none() | COUNTS), READ_COUNTS, st.booleans()
+)
 SCALARS = st.dictionaries(
     text(20), st.one_of(st.booleans(), st.integers(-(2**63), 2**63), st.floats(allow_nan=False), text(30)), max_size=5
 )
@@ -114,30 +124,29 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "initial_learners": COUNTS,
     "job": st.none()
     | st.builds(
-        Job,
-        COUNTS,
+        SharedJob,
+        INCARNATIONS,
         st.floats(1e-9, 1e12),
-        INCARNATIONS,
-        INCARNATIONS,
+        st.booleans(),
+        COUNTS,
+        COUNTS,
+        AMOUNTS,
         INCARNATIONS,
         st.booleans(),
         st.floats(0, 1),
-        st.booleans(),
-        COUNTS,
         st.floats(0, 1),
     ),
-    "job_state": st.none() | st.builds(JobState, COUNTS, COUNTS, st.floats(1, 1e4), st.floats(1, 3)),
-    "assignments": tuples(st.builds(AssignedRows, NAMES, INCARNATIONS, st.floats(1, 1e4), RANGES, st.floats(0, 1))),
+    "job_state": st.none() | st.builds(JobState, AMOUNTS, st.floats(1, 1e4), st.floats(1, 3)),
+    "assignments": tuples(st.builds(Assignment, NAMES, INCARNATIONS, st.none() | QUOTAS, st.none() | LEASES)),
     "start_fraction": st.floats(0, 1),
     "start_delay": st.floats(0, 1),
-    "accumulation_steps": st.integers(1, 2**32),
-    "share_steps": st.booleans(),
-    "global_batch_size": COUNTS,
+    "accumulation": st.integers(1, 2**32),
+    "batch_size": AMOUNTS,
     "first_losses": COUNTS,
     "batch_share": st.floats(2**-32, 1),
     "mean_batch_share": st.floats(2**-32, 1),
     "scales_lr": st.booleans(),
-    "trained": RANGES,
+    "data": st.none() | REPORTS,
     "awaits_rows": st.booleans(),
     "chosen_sync_every": st.integers(0, 10**6),
     "download_seconds": SECONDS,
@@ -147,14 +156,13 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "evaluations": st.lists(
         st.tuples(st.just("eval_loss"), COUNTS, st.floats(-1e38, 1e38), tuples(COUNTS)), max_size=2
     ).map(tuple),
-    "warnings": tuples(st.tuples(st.just("rows_not_shared"), text(700))),
+    "warnings": tuples(st.tuples(st.just("rows_miscounted"), text(700))),
     "row_sample": st.none()
     | st.builds(RowSample, COUNTS, st.booleans(), tuples(st.tuples(text(64), tuples(st.none() | st.floats(-9, 9))))),
     "row_counts": tuples(st.tuples(st.integers(0, 2**64 - 1), INCARNATIONS)),
     "loader_kind": st.sampled_from(["table", "shards", "stream", "undivided", "own"]),
     "for_metrics": st.booleans(),
-    "epochs_per_step": SECONDS,
-    "in_epochs": st.booleans(),
+    "epochs": st.floats(0, 2**40),
     "shared_data": st.booleans(),
     "dataset_size": st.integers(0, 2**53),
     "loss_should_fall": st.none() | st.booleans(),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from decoupled_diloco import PeerLost, Session, SettingError, join
+from decoupled_diloco import Job, PeerLost, Session, SettingError, join
 from torch import nn
 
 
@@ -18,7 +18,7 @@ def test_the_script_trains_exactly_as_it_would_without_a_session() -> None:
         torch.manual_seed(0)
         model = nn.Linear(4, 1)
         optimizer = torch.optim.SGD(model.parameters())
-        session = join(model, optimizer, optional=True, epochs=2, steps_per_epoch=5) if joins else None
+        session = join(model, optimizer, optional=True, job=Job(steps=10, epochs=2)) if joins else None
         for batch in range(100 if session else 20):
             model(torch.randn(4)).square().sum().backward()
             if batch % 2:  # two micro-batches for each step

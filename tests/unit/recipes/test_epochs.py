@@ -12,8 +12,7 @@ import pytest
 import torch
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.learner.length import script_length
-from decoupled_diloco.recipes.main import declared_length, train
+from decoupled_diloco.recipes.main import declared_job, train
 from decoupled_diloco.recipes.saved_state import SavedState
 from decoupled_diloco.recipes.task import Batch, BatchStream, Examples, Task, schedule
 from decoupled_diloco.recipes.text_task import TextTask
@@ -48,8 +47,8 @@ def add(run: Run, rows: int, epochs: float = 1.0, data: str = "a", at: float = 0
         train(me.session, task, me.model, optimizers, stream, examples=examples, saved=SavedState(), stop=stop)
 
     task = Recording(TASK)
-    length = script_length(None, shared_data=True, **declared_length(RunSettings(epochs=epochs), task, examples))
-    learner = run.add(f"learner-{len(run.learners)}", length, script, at, data_hash=64 * data)
+    job = declared_job(RunSettings(epochs=epochs), task, examples)
+    learner = run.add(f"learner-{len(run.learners)}", job, script, at, data_hash=64 * data)
     return seen
 
 

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import preset
-from decoupled_diloco.common.epochs import Job
+from decoupled_diloco.common.data.job import Job
+from decoupled_diloco.common.data.plan import SharedJob
 from decoupled_diloco.common.net.messages import Message
 from decoupled_diloco.common.run.tape import read_tape
-from decoupled_diloco.learner.length import script_length
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
 from scripted_run import Learner, Run
@@ -66,16 +66,14 @@ class Script:
                     me.link.abandon()
                     return
 
-        length = script_length(
-            self._max_steps,
-            None if self._max_steps else 1,
-            math.ceil(self.rows / accumulation),
-            shared_data=True,
+        job = Job(
+            steps=self._max_steps,
+            epochs=None if self._max_steps else 1,
             dataset_size=self.rows,
-            accumulation_steps=accumulation,
-            share_steps=True,
+            batch_size=accumulation,
+            accumulation=accumulation,
         )
-        return self.run.add(name, length, train, at)
+        return self.run.add(name, job, train, at)
 
     def finish(self, passes: float = 1.0) -> None:
         """Run to the end, and check that every row was visited, and that the run has counted the passes."""
@@ -189,7 +187,7 @@ def test_the_summary_warns_only_if_the_floor_is_missed(learners: int, *, is_repl
 def test_the_floor_on_steps_has_limits_on_passes_and_the_plan_says_so(
     *, epochs: int, script_steps: int, learners: int, steps: int, warns: bool
 ) -> None:
-    job = Job(script_steps // epochs, epochs, script_steps, script_steps)
+    job = SharedJob(script_steps, epochs)
     plan = job.describe(learners, "auto")
     assert job.global_steps(learners, "auto") == steps
     assert job.global_steps(learners, "off") == math.ceil(script_steps / learners)
@@ -237,7 +235,7 @@ def test_slow_first_steps_do_not_move_a_learner_s_schedule_ahead() -> None:
             if not me.session.step(1):
                 return
 
-    length = script_length(None, 1, 400, shared_data=True, dataset_size=400)
+    length = Job(epochs=1, dataset_size=400, batch_size=1)
     run.finish(run.add("a", length, partial(train, [])), run.add("b", length, partial(train, [5.0, 5.0])))
     assert max(leads) < 0.1
 

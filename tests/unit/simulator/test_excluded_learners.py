@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import preset
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.run.tape import read_tape
-from decoupled_diloco.learner.length import script_length
+from decoupled_diloco.learner.state.identity import Script
 from diloco_lab.simulator.network import VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
 from scripted_run import Learner, Run
@@ -32,10 +33,9 @@ class Team:
         self.run, self.in_epochs = Run(3, **{"sync_every": 4, "compensation": "off", **options}), in_epochs
         self.recovers_at = self.others_leave_at = math.inf
         self.rows: dict[str, list[int]] = {}
-        size = (None, 1, 3 * STEPS) if in_epochs else (STEPS, None, None)
-        length = script_length(*size, shared_data=True, dataset_size=3 * STEPS, loss_should_fall=should_fall)
+        job = Job(epochs=1, dataset_size=3 * STEPS, batch_size=1) if in_epochs else Job(steps=STEPS)
         for name in ("bad", "a", "b"):
-            self.run.add(name, length, self._train)
+            self.run.add(name, Script(job, loss_should_fall=should_fall), self._train)
 
     def _train(self, me: Learner) -> None:
         name, noise, network = me.link.name, Random(me.link.name), self.run.network

@@ -6,18 +6,18 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.config import ScriptLength
+from decoupled_diloco.common.data.corpus import DataReport
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.net.messages import MAX_COUNT
-from decoupled_diloco.learner.length import script_length
 from diloco_lab.simulator.network import VirtualStorage
 from scripted_run import Learner, Run
 
-STEPS = ScriptLength(100)
-EPOCHS = script_length(None, 4, 50, shared_data=True, dataset_size=200)
+STEPS = Job(steps=100)
+EPOCHS = Job(epochs=4, dataset_size=200, batch_size=4)
 """With this many epochs, two learners make no extra passes."""
 
 
-def finished_after_a_lie(length: ScriptLength, **claims: Any) -> Run:
+def finished_after_a_lie(length: Job, **claims: Any) -> Run:
     """Two learners have 100 steps each to take. After about 20, the pacer sends a heartbeat with false `claims`."""
 
     def lie() -> None:
@@ -39,9 +39,9 @@ def test_a_step_beyond_the_end_is_ignored(step: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("length", "claims"), [(STEPS, {"t": 100}), (EPOCHS, {"trained": ((0, MAX_COUNT),)})], ids=["step", "rows"]
+    ("length", "claims"), [(STEPS, {"t": 100}), (EPOCHS, {"data": DataReport(((0, MAX_COUNT),))})], ids=["step", "rows"]
 )
-def test_a_run_that_a_false_report_ended_can_be_extended(length: ScriptLength, claims: dict[str, Any]) -> None:
+def test_a_run_that_a_false_report_ended_can_be_extended(length: Job, claims: dict[str, Any]) -> None:
     run = finished_after_a_lie(length, **claims)
     before = run.finish()
     assert max(before) < 30

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.config import ScriptLength
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.net.messages import Message, Metrics, Notice
+from decoupled_diloco.learner.state.identity import Script
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from facts import assert_mentions
 from scripted_run import Learner, Run
@@ -46,13 +47,13 @@ def summary(run: Run) -> dict[str, Any]:
 
 def test_learners_with_the_same_rows_are_warned_early() -> None:
     def undivided(me: Learner) -> None:
-        me.session.adapter.loader_kind = "undivided"
+        me.session.adapter.feed.declare_loader()
         train(0, me)
 
     path = WatchedPath()
     run = Run(2, path, steps=200)
     for name in "ab":
-        run.add(name, ScriptLength(), undivided)
+        run.add(name, Job(), undivided)
     found = summary(run)
     assert found["distinct_rows"] == pytest.approx(0.5, abs=0.02)
     assert found["warnings"].keys() == {"rows_repeated"}
@@ -62,8 +63,8 @@ def test_learners_with_the_same_rows_are_warned_early() -> None:
 
 def test_learners_with_different_rows_reach_exactly_one() -> None:
     run = Run(2, steps=100)
-    run.add("a", ScriptLength(), partial(train, 0))
-    run.add("b", ScriptLength(), partial(train, 10**6))
+    run.add("a", Job(), partial(train, 0))
+    run.add("b", Job(), partial(train, 10**6))
     found = summary(run)
     assert (found["distinct_rows"], found["warnings"]) == (1, {})
 
@@ -72,9 +73,9 @@ def test_learners_with_different_rows_reach_exactly_one() -> None:
 def test_a_restarted_learner_is_compared_with_its_past_after_the_syncer_restarts(steps: int, *, remains: bool) -> None:
     path = WatchedPath()
     run = Run(1, path, storage=VirtualStorage(), steps=steps)
-    run.add("a", ScriptLength(), partial(train, 0, steps=30))
+    run.add("a", Job(), partial(train, 0, steps=30))
     run.network.at(6, lambda: run.network.kill_syncer(1))
-    run.add("a", ScriptLength(), partial(train, 0), at=8)
+    run.add("a", Job(), partial(train, 0), at=8)
     found = summary(run)
     assert "a" in path.warned_at
     assert found["distinct_rows"] == pytest.approx(1 - 30 / steps, abs=0.06)
@@ -85,6 +86,6 @@ def test_private_sites_send_no_hashes() -> None:
     path = WatchedPath()
     run = Run(2, path, steps=40)
     for name in "ab":
-        run.add(name, ScriptLength(shared_data=False), partial(train, 0))
+        run.add(name, Script(shared_data=False), partial(train, 0))
     assert summary(run)["distinct_rows"] is None
     assert not path.reports

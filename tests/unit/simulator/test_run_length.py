@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.config import ScriptLength
-from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.net.messages import Message, Stop
 from decoupled_diloco.common.run.tape import read_tape
-from decoupled_diloco.learner.length import script_length
+from decoupled_diloco.learner.state.identity import Script
 from decoupled_diloco.monitor.plan.request import Machine
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
@@ -25,7 +24,7 @@ from scripted_run import Learner, LossyPath, Run
 )
 def test_a_lone_learner_takes_exactly_its_steps(steps: int, seconds: float, pause: float, swaps: bool) -> None:
     run = Run()
-    learner = run.add("a", ScriptLength(steps), lambda me: me.train(seconds, pause=pause, swaps=swaps))
+    learner = run.add("a", Job(steps=steps), lambda me: me.train(seconds, pause=pause, swaps=swaps))
     assert run.finish(learner) == pytest.approx([steps] * 4)
     assert learner.progress == list(range(steps))
     assert learner.session.progress.step == learner.session.settings.steps == steps
@@ -48,7 +47,7 @@ def test_epochs_over_shared_data_are_divided(
     # The lag of the progress depends on when heartbeats are sent, and announcing a new interval would shift them.
     monkeypatch.setattr("decoupled_diloco.common.config.FAST_LINK_SYNC_EVERY", 12)
     monkeypatch.setattr("decoupled_diloco.syncer.rounds.interval.MIN_CYCLE_SECONDS", 0)
-    run, length = Run(tape=tmp_path, compensation="off", **options), script_length(None, 2, 80, shared_data=shared)
+    run, length = Run(tape=tmp_path, compensation="off", **options), Script(Job(steps=160, epochs=2), shared)
     for at, name in enumerate("abcd"):
         run.add(name, length, lambda me: me.train(0.05, pause=1.0), at)
     run.finish(*run.learners)
@@ -64,14 +63,14 @@ def test_epochs_over_shared_data_are_divided(
 def test_the_largest_private_site_sets_the_length(sizes: tuple[int, int], announced: int) -> None:
     run = Run(learners=announced)
     for at, size in enumerate(sizes):
-        length = script_length(None, 2, size / 20, shared_data=False, dataset_size=size)
+        length = Script(Job(epochs=2, dataset_size=size, batch_size=20), shared_data=False)
         run.add(f"site-{size}", length, lambda me: me.train(0.05), at)
     run.finish(*run.learners)
     assert run.rounds.clock.t == 80
 
 
 def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
-    run, length = Run(path=NetworkPath(machines={"far": Machine(rtt_ms=300)})), ScriptLength(150)
+    run, length = Run(path=NetworkPath(machines={"far": Machine(rtt_ms=300)})), Job(steps=150)
     run.add("a-slow", length, lambda me: me.train(1.0))
     run.add("far", length, Learner.train)
     near = run.add("near", length, Learner.train)
@@ -84,7 +83,7 @@ def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
 
 def test_scripts_without_a_length_start_together_and_take_the_steps_of_the_run() -> None:
     run = Run(learners=2, steps=40)
-    first, late = (run.add(f"at-{at}", ScriptLength(), Learner.train, at) for at in (0, 20))
+    first, late = (run.add(f"at-{at}", Job(), Learner.train, at) for at in (0, 20))
     run.finish(first, late)
     assert first.progress == list(range(40))
     assert late.session.local_steps == pytest.approx(40, abs=1)
@@ -98,8 +97,8 @@ def test_a_pause_of_one_learner_does_not_speed_up_its_schedule() -> None:
             assert me.train(0.02, range(1)).progress.step <= steady.session.local_steps + 4
 
     run = Run(2, sync_every=96)
-    steady = run.add("a", ScriptLength(260), lambda me: me.train(0.02))
-    run.add("b", ScriptLength(260), pausing)
+    steady = run.add("a", Job(steps=260), lambda me: me.train(0.02))
+    run.add("b", Job(steps=260), pausing)
     run.finish(steady)
 
 
@@ -110,12 +109,12 @@ class BlockedUplink(NetworkPath):
 
 def test_a_run_does_not_finish_while_its_work_cannot_be_delivered() -> None:
     run = Run(path=BlockedUplink())
-    assert run.finish(run.add("a", ScriptLength(20), Learner.train)) == pytest.approx([20] * 4)
+    assert run.finish(run.add("a", Job(steps=20), Learner.train)) == pytest.approx([20] * 4)
 
 
-@pytest.mark.parametrize("length", [ScriptLength(), ScriptLength(400)])
+@pytest.mark.parametrize("length", [Job(), Job(steps=400)])
 @pytest.mark.parametrize(("quorum", "path"), [(1, None), (3, None), (3, LossyPath())])
-def test_a_run_ends_when_all_are_out_of_data(length: ScriptLength, quorum: int, path: NetworkPath | None) -> None:
+def test_a_run_ends_when_all_are_out_of_data(length: Job, quorum: int, path: NetworkPath | None) -> None:
     run = Run(3, path, quorum=quorum)
     run.add("a", length, lambda me: me.train(data=range(10)).finish())
     run.add("b", length, lambda me: me.train(data=range(60)).finish())
@@ -127,8 +126,8 @@ def test_a_run_ends_when_all_are_out_of_data(length: ScriptLength, quorum: int, 
     assert run.network.syncer.status.sums.now < 25
 
 
-@pytest.mark.parametrize("length", [ScriptLength(), ScriptLength(400)])
-def test_only_a_learner_with_the_right_stops_the_run(length: ScriptLength) -> None:
+@pytest.mark.parametrize("length", [Job(), Job(steps=400)])
+def test_only_a_learner_with_the_right_stops_the_run(length: Job) -> None:
     run = Run(3)
     guest = run.add("a", length, lambda me: me.train(data=range(10)).stop_run())
     owner = run.add("b", length, lambda me: me.train(data=range(30)).stop_run())
@@ -154,51 +153,39 @@ def preempted(me: Learner) -> None:
 def test_preemption_of_all_learners_does_not_end_the_run() -> None:
     run = Run(2)
     for name in "ab":
-        run.add(name, ScriptLength(50), preempted)
-    returned = run.add("a", ScriptLength(50), Learner.train, at=100)
+        run.add(name, Job(steps=50), preempted)
+    returned = run.add("a", Job(steps=50), Learner.train, at=100)
     run.finish(returned)
     assert returned.progress == list(range(20, 50))
 
 
 def test_a_learner_that_is_out_of_data_waits_for_a_preempted_one() -> None:
     run = Run(2)
-    run.add("a", ScriptLength(50), preempted)
-    idle = run.add("b", ScriptLength(50), lambda me: me.train(data=range(5)).finish())
-    run.finish(idle, run.add("a", ScriptLength(50), Learner.train, at=90))
+    run.add("a", Job(steps=50), preempted)
+    idle = run.add("b", Job(steps=50), lambda me: me.train(data=range(5)).finish())
+    run.finish(idle, run.add("a", Job(steps=50), Learner.train, at=90))
     assert run.rounds.clock.t == 50
 
 
 def test_steps_below_the_quorum_do_not_count() -> None:
     run = Run(quorum=2)
-    run.add("a", ScriptLength(50), preempted)
-    stays, late = run.add("b", ScriptLength(50), Learner.train), run.add("c", ScriptLength(50), Learner.train, at=10)
+    run.add("a", Job(steps=50), preempted)
+    stays, late = run.add("b", Job(steps=50), Learner.train), run.add("c", Job(steps=50), Learner.train, at=10)
     run.finish(stays, late)
     assert late.session.local_steps == pytest.approx(30, abs=2)
 
 
 def test_stopping_a_run_without_learners_merges_their_last_deltas() -> None:
     run = Run()
-    run.add("a", ScriptLength(50), preempted)
+    run.add("a", Job(steps=50), preempted)
     run.network.at(10, lambda: run.network.syncer.receive(Stop(run="run", name="operator"), 10, 10))
     assert run.finish() == pytest.approx([20] * 4)
-
-
-@pytest.mark.parametrize("steps", [0, -1, float("inf"), float("nan"), "10"])
-def test_an_invalid_length_is_refused(steps: Any) -> None:
-    with pytest.raises(SettingError, match="steps"):
-        script_length(steps, None, None, shared_data=True)
-
-
-def test_the_share_of_unseen_rows_is_reported() -> None:
-    one_epoch = ScriptLength(80, 1 / 80, in_epochs=True)
-    assert "25%" in one_epoch.describe(40, 2)
-    assert "%" not in one_epoch.describe(120, 2) + one_epoch.describe(80, 1)
 
 
 @pytest.mark.parametrize("away_seconds", [3, 20], ids=["mid-run", "past the end"])
 def test_steps_during_a_syncer_outage_are_counted_and_merged_once(away_seconds: float) -> None:
     run = Run(storage=VirtualStorage(0.01))
-    learner = run.add("a", ScriptLength(steps=100), Learner.train)
+    learner = run.add("a", Job(steps=100), Learner.train)
     run.network.at(4, partial(run.network.kill_syncer, away_seconds))
     assert run.finish(learner) == [100] * 4
     assert learner.progress == list(range(100))
@@ -209,7 +196,7 @@ def test_steps_during_a_syncer_outage_are_counted_and_merged_once(away_seconds: 
 def test_a_delayed_update_does_not_overwrite_the_work_of_an_outage(is_killed: bool) -> None:
     storage = VirtualStorage(0.01)
     run = Run(2, storage=storage, adopt="overwrite", sync_every=24)
-    learners = [run.add(name, ScriptLength(steps=100), lambda me: me.train(data=range(100)).finish()) for name in "ab"]
+    learners = [run.add(name, Job(steps=100), lambda me: me.train(data=range(100)).finish()) for name in "ab"]
 
     def kill_once_logged() -> None:
         wal = run.network.syncer.wal
@@ -228,8 +215,8 @@ def test_a_delayed_update_does_not_overwrite_the_work_of_an_outage(is_killed: bo
 @pytest.mark.parametrize("pacer_steps", [100, 60], ids=["the pacer finishes", "the pacer leaves"])
 def test_nobody_trains_past_the_end_during_a_syncer_outage(pacer_steps: int) -> None:
     run = Run(2, storage=VirtualStorage(0.01))
-    run.add("a", ScriptLength(steps=100), lambda me: me.train(data=range(pacer_steps)))
-    other = run.add("b", ScriptLength(steps=100), Learner.train)
+    run.add("a", Job(steps=100), lambda me: me.train(data=range(pacer_steps)))
+    other = run.add("b", Job(steps=100), Learner.train)
     run.network.at(4, partial(run.network.kill_syncer, 20))
     assert run.finish(other) == pytest.approx([100] * 4, abs=8)
     assert other.session.local_steps == pytest.approx(100, abs=8)
@@ -237,7 +224,7 @@ def test_nobody_trains_past_the_end_during_a_syncer_outage(pacer_steps: int) -> 
 
 @pytest.mark.parametrize("away_seconds", [5, 20])
 def test_a_slow_first_learner_that_restarts_with_the_syncer_does_not_prolong_a_keyed_run(away_seconds: float) -> None:
-    run, length = Run(3, storage=VirtualStorage(0.01), key=Path("syncer.key"), limit_seconds=400), ScriptLength(400)
+    run, length = Run(3, storage=VirtualStorage(0.01), key=Path("syncer.key"), limit_seconds=400), Job(steps=400)
     run.add("a", length, lambda me: me.train(1.0, range(10)))
     fast = [run.add(name, length, lambda me: me.train(0.1), at=0.5) for name in "bc"]
     run.network.at(9, partial(run.network.kill_syncer, away_seconds))
@@ -248,8 +235,8 @@ def test_a_slow_first_learner_that_restarts_with_the_syncer_does_not_prolong_a_k
 
 def test_steps_that_a_fast_pacer_never_took_are_not_counted() -> None:
     run = Run(2, storage=VirtualStorage(0.01))
-    fast = run.add("a", ScriptLength(steps=150), lambda me: me.train(0.1, range(50)))
-    slow = run.add("b", ScriptLength(steps=150), lambda me: me.train(1.0))
+    fast = run.add("a", Job(steps=150), lambda me: me.train(0.1, range(50)))
+    slow = run.add("b", Job(steps=150), lambda me: me.train(1.0))
     run.network.at(5, partial(run.network.kill_syncer, 20))
     run.finish(slow)
     assert fast.session.local_steps + slow.session.local_steps == pytest.approx(150, rel=0.15)
@@ -263,6 +250,6 @@ def test_a_slow_second_step_does_not_hold_the_schedule_at_its_end() -> None:
         assert me.train(0.5, range(40)).progress.step == pytest.approx(steady.session.local_steps, abs=4)
 
     run = Run(2, sync_every=12)
-    steady = run.add("a", ScriptLength(200), lambda me: me.train(0.5))
-    run.add("b", ScriptLength(200), recompiling)
+    steady = run.add("a", Job(steps=200), lambda me: me.train(0.5))
+    run.add("b", Job(steps=200), recompiling)
     run.finish(steady)

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 import scripted_run
-from decoupled_diloco.common.config import ScriptLength, preset
+from decoupled_diloco.common.config import preset
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.tape import read_tape
-from decoupled_diloco.learner.length import script_length
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
 from logged import logged
@@ -81,9 +81,8 @@ class Script:
                 if not session.step(len(rows)) or (session.local_steps == 50 and at_step_50(me)):
                     return
 
-        steps = declared_steps or math.ceil(self.rows / batch)
-        length = script_length(None, self.epochs, steps, shared_data=True, dataset_size=self.rows)
-        return self.run.add(name, length, train, at)
+        declared_batch = self.rows / declared_steps if declared_steps else batch
+        return self.run.add(name, Job(epochs=self.epochs, dataset_size=self.rows, batch_size=declared_batch), train, at)
 
     def finish(self, max_passes: float = 1.02) -> None:
         """Run to the end, and check that no row is missing from any epoch."""
@@ -217,8 +216,8 @@ def test_a_learner_with_other_data_finishes_a_run_that_all_others_have_left() ->
 
 def test_steps_count_as_rows_in_a_loop_without_any(tmp_path: Path) -> None:
     run = Run(1)
-    first = run.add("a", script_length(None, 2, 150, shared_data=True), Learner.train)
-    late = run.add("b", ScriptLength(), Learner.train, at=10)
+    first = run.add("a", Job(steps=300, epochs=2), Learner.train)
+    late = run.add("b", Job(), Learner.train, at=10)
     with logged(tmp_path) as events:
         run.finish(first, late)
     assert (first.session.local_steps, late.session.local_steps) == pytest.approx((200, 100), abs=4)
@@ -234,19 +233,24 @@ def test_a_rate_that_is_set_once_per_epoch_is_reported(every: int, warnings: int
 
     run = Run(2)
     for name in "ab":
-        run.add(name, script_length(None, 3, 100, shared_data=True), train)
+        run.add(name, Job(steps=300, epochs=3), train)
     with logged(tmp_path) as events:
         run.finish()
     assert len(events("lr_not_scaled")) == warnings
 
 
-def test_a_loop_without_the_sampler_is_told_that_it_misses_rows(tmp_path: Path) -> None:
+def test_a_loop_without_the_sampler_is_credited_with_its_steps() -> None:
     run = Run(2)
-    for name in "ab":
-        run.add(name, script_length(None, 1, 100, shared_data=True, dataset_size=400), Learner.train)
-    with logged(tmp_path) as events:
-        run.finish()
-    assert [each["level"] for each in events("rows_not_shared")] == ["warning"] * 2
+    team = [run.add(name, Job(epochs=1, dataset_size=400, batch_size=4), Learner.train) for name in "ab"]
+    run.finish(*team)
+    assert [each.session.local_steps for each in team] == pytest.approx([50, 50], abs=2)
+
+
+def test_a_table_is_divided_even_if_each_learner_takes_all_steps() -> None:
+    script = Script(Run(2, steps=100), rows=1200)
+    script.run.finish(*map(script.add, "ab"))
+    assert len(script.seen) == pytest.approx(2 * 100 * 4, abs=8)
+    assert len(set(script.seen)) >= 0.99 * len(script.seen), "independent orders would give 83%"
 
 
 @pytest.mark.parametrize("declared", [{"a": 300, "b": 300}, {"a": 600, "b": 1}, {"a": 2400, "b": 2400}], ids=str)
@@ -269,7 +273,7 @@ def test_too_many_steps_are_reported_even_if_epochs_are_short(
     with logged(tmp_path) as events:
         script.run.finish()
     assert len(events("rows_miscounted")) == warnings
-    assert sum("steps_per_epoch" in each["message"] for each in events("finished_with_warning")) == warnings
+    assert sum("batch_size" in each["message"] for each in events("finished_with_warning")) == warnings
 
 
 @pytest.mark.parametrize(("rows", "drop_last"), [(7, True), (403, True), (403, False)])
@@ -294,7 +298,7 @@ def test_the_largest_of_different_datasets_sets_the_length(sizes: tuple[int, int
 
 def test_the_sampler_needs_the_size_of_the_dataset() -> None:
     run = Run(1)
-    run.add("a", script_length(None, 1, 10, shared_data=True), lambda me: me.session.sampler(range(40)))
+    run.add("a", Job(steps=10, epochs=1), lambda me: me.session.sampler(range(40)))
     with pytest.raises(SettingError, match="dataset_size=40"):
         run.finish()
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from decoupled_diloco.common.config import OUT_OF_TIME, ScriptLength
-from decoupled_diloco.learner.length import script_length
+from decoupled_diloco.common.config import OUT_OF_TIME
+from decoupled_diloco.common.data.job import Job
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from scripted_run import Learner, Run
 
-STEPS = ScriptLength(steps=5000)
-EPOCHS = script_length(None, 1, 5000, shared_data=True, dataset_size=20_000)
+STEPS = Job(steps=500)
+"""So short that each learner takes all of the steps."""
+SHARED_STEPS = Job(steps=5000)
+EPOCHS = Job(epochs=1, dataset_size=20_000, batch_size=4)
 
 
-def add_learner(run: Run, name: str, length: ScriptLength, seconds: float, at: float = 0.0) -> dict[float, float]:
+def add_learner(run: Run, name: str, length: Job, seconds: float, at: float = 0.0) -> dict[float, float]:
     """Add a learner with a linear decay from 1. The result gets the rate of each step, by the time of its start."""
     rates = {}
 
@@ -37,7 +39,7 @@ def finish(run: Run) -> float:
 
 
 def test_a_run_waits_for_enough_live_learners_and_plans_its_epochs_for_them() -> None:
-    run, length = Run(1, wait_for=2), script_length(None, 1, 40, shared_data=True, dataset_size=160)
+    run, length = Run(1, wait_for=2), Job(epochs=1, dataset_size=160, batch_size=4)
     dead = run.add("dead", length, Learner.train)
     run.network.at(4.9, dead.link.abandon)
     home, cloud = add_learner(run, "home", length, 0.5, at=5), add_learner(run, "cloud", length, 0.5, at=100)
@@ -64,14 +66,16 @@ def test_a_run_that_has_begun_does_not_wait_again() -> None:
     assert finish(run) < 25
 
 
-@pytest.mark.parametrize(("length", "seconds"), [(STEPS, (1, 1.5)), (STEPS, (3, 8)), (EPOCHS, (5, 7))])
-def test_a_run_ends_on_time_with_its_rate_decayed(length: ScriptLength, seconds: tuple[float, float]) -> None:
+@pytest.mark.parametrize(
+    ("length", "seconds"), [(STEPS, (1, 1.5)), (STEPS, (3, 8)), (SHARED_STEPS, (3, 8)), (EPOCHS, (5, 7))]
+)
+def test_a_run_ends_on_time_with_its_rate_decayed(length: Job, seconds: tuple[float, float]) -> None:
     run = Run(wait_for=2, max_time=90, path=NetworkPath(latency_seconds=0.1))
     home, cloud = add_learner(run, "home", length, seconds[0]), add_learner(run, "cloud", length, seconds[1], at=20)
     assert 80 < finish(run) - min(home) <= 90
     for rates, step_seconds in zip((home, cloud), seconds, strict=True):
         assert rates[min(rates)] == 1
-        slope = (2 if length.in_epochs else 1) / 80  # two learners that share epochs decay in half of the time
+        slope = (1 if length is STEPS else 2) / 80  # two learners that share a job decay in half of the time
         assert 0 < rates[max(rates)] < slope * step_seconds
     assert run.rounds.ending.ended_early == OUT_OF_TIME
     assert not run.network.syncer.end_of_run.missing_work

@@ -5,21 +5,21 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from decoupled_diloco.common.config import ScriptLength
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.hardware import Hardware
 from decoupled_diloco.common.run.metrics import RunMetrics
-from decoupled_diloco.learner.length import script_length
+from decoupled_diloco.learner.state.identity import Script
 from decoupled_diloco.monitor.worth import describe_worth
 from diloco_lab.simulator.network import VirtualStorage
 from facts import assert_mentions
 from scripted_run import Learner, Run
 
 
-def two_epochs(steps_per_epoch: int = 100) -> ScriptLength:
-    return script_length(None, 2, steps_per_epoch, shared_data=True, dataset_size=400)
+def two_epochs(steps_per_epoch: int = 100) -> Job:
+    return Job(epochs=2, dataset_size=400, batch_size=400 / steps_per_epoch)
 
 
-def add(run: Run, name: str, seconds: float, length: ScriptLength | None = None, on: Hardware | None = None) -> Learner:
+def add(run: Run, name: str, seconds: float, length: Job | Script | None = None, on: Hardware | None = None) -> Learner:
     return run.add(name, length or two_epochs(), lambda me: me.train(seconds), hardware=on)
 
 
@@ -74,7 +74,7 @@ def test_a_run_that_ends_early_is_compared_for_the_part_that_is_done() -> None:
 def test_a_length_in_steps_gains_data_and_no_time() -> None:
     run = Run(2)
     for name in "ab":
-        add(run, name, 0.1, ScriptLength(50))
+        add(run, name, 0.1, Job(steps=50))
     assert_mentions(describe_worth(finish(run)), "50 steps", "no time", "2.0 times")
 
 
@@ -100,7 +100,7 @@ def test_learners_that_share_a_processor_are_no_measure_of_it(fastest_first: lis
 def test_sites_with_their_own_data_are_not_compared() -> None:
     run = Run(2)
     for name in "ab":
-        add(run, name, 0.1, two_epochs(15)._replace(shared_data=False))
+        add(run, name, 0.1, Script(two_epochs(15), shared_data=False))
     assert finish(run).alone_seconds is None
 
 
