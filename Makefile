@@ -4,6 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 DONE := $(VENV)/.installed
 EXTRAS := $(VENV)/.extras-installed
+LOADERS := $(VENV)/.loaders-installed
 DOCS := $(VENV)/.docs-installed
 S3 := $(VENV)/.s3-installed
 BROWSER_TOOLS := $(VENV)/.browser-installed
@@ -96,7 +97,13 @@ $(EXTRAS): $(DONE)
 	$(BIN)/$(INSTALL) --editable '.[huggingface,lightning,tensorboard,test-extras]'
 	@touch $(EXTRAS)
 
-test-extras: $(EXTRAS) ## install the supported training libraries and test the adapters
+# litdata requires torchvision, which it does not need for these tests, and which may replace the installed PyTorch.
+$(LOADERS): $(EXTRAS)
+	$(BIN)/$(INSTALL) boto3 obstore tifffile torchdata webdataset
+	$(BIN)/$(INSTALL) --no-deps litdata
+	@touch $(LOADERS)
+
+test-extras: $(LOADERS) ## install the supported training libraries and test the adapters
 	$(BIN)/pytest -n $(WORKERS) -m extras tests/extras
 
 # Ignores constraints.txt. The dev and test-extras extras are left out, because they would raise the lowest versions.

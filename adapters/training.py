@@ -22,7 +22,7 @@ from ..common.printable import first_names
 from ..common.process import outcome
 from ..learner.arguments import check_first_training, launcher_options, overridden
 from ..learner.checks.training_checks import sample_of
-from ..learner.data.loaders import count_rows, is_stream
+from ..learner.data.loaders import is_table
 from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
@@ -221,7 +221,7 @@ class Training:
 
     def compare_rows(self, loader: Any) -> None:
         """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
-        if count_rows([loader]) and not is_stream(loader):
+        if is_table(loader):
             self._feed.compare_rows(loader.dataset, loader)
 
     def divide(self, loader: Any, **options: Any) -> bool:

@@ -47,7 +47,10 @@ def overridden(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
     changed = {**options, **changes}
     if isinstance(fields := changes.get("job"), Mapping):
         check_options(Job, fields, owner="Job")
-        changed["job"] = replace(options.get("job") or Job(), **fields)
+        job = options.get("job") or Job()
+        if fields.keys() == {"dataset_size"}:  # that only weights a site, so its length must stay
+            job = replace(job, steps=job.total_steps or None, batch_size=None)
+        changed["job"] = replace(job, **fields)
     return changed
 
 

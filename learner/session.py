@@ -398,7 +398,7 @@ class Session:
 
         Args:
             loader: The script's batches, as it would read them alone.
-            max_passes: The data ends after this many passes. By default, it ends only if it cannot be read again.
+            max_passes: A stream ends after this many passes. By default, it ends only if it cannot be read again.
 
         Yields:
             Between 1 and the job's `accumulation` micro-batches. Divide each loss by their number.
@@ -417,7 +417,7 @@ class Session:
             ```
         """
         self._guard.check_may_train("steps()")
-        loaders.check_passes(max_passes)
+        loaders.check_passes(loader, max_passes)
         if self.finished:
             return
         if threading.current_thread() is threading.main_thread():

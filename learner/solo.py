@@ -91,14 +91,13 @@ class SoloSession:
         return RunSampler(len(dataset), None, run_seed=0, own_seed=self.data_seed, rank=rank, world_size=world_size)
 
     def steps(self, loader: Iterable[T], *, max_passes: int | None = None) -> Iterator[list[T]]:
-        loaders.check_passes(max_passes)
+        loaders.check_passes(loader, max_passes)
         if (shards := loaders.shards_of(loader)) is not None and loaders.unwrap(loader) is loader:
             shards.split = self.data_rank, self.data_world_size
-        is_table = loaders.count_rows([loader]) is not None and not loaders.is_stream(loader)
         epochs: Iterable[Iterator[T]] = loaders.read_epochs(loader, max_passes)
         if loaders.is_stream(loader):  # as in a run, continue after the batches that a checkpoint has trained on
             epochs = [islice(chain.from_iterable(epochs), self.settings.start_step * self._accumulation_steps, None)]
-        groups = loaders.group_steps(epochs, self.accumulation_steps, spans_epochs=not is_table)
+        groups = loaders.group_steps(epochs, self.accumulation_steps, spans_epochs=not loaders.is_table(loader))
         while not self.finished:
             micro_batches = next(groups, [])
             if max_passes is not None and self._group is not None:  # the ranks' shards may end at different steps

@@ -10,7 +10,7 @@ anything else                                  nothing; it only gets another see
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence, Sized
+from collections.abc import Iterator, Sequence, Sized
 from contextlib import ExitStack
 from copy import copy
 from dataclasses import replace
@@ -73,20 +73,19 @@ class Feed:
         self._hasher = RowHasher()
         self._sees_batches = False
 
-    def read(self, loader: Iterable[T], cleanup: ExitStack, max_passes: int | None) -> Iterator[list[T]]:
+    def read(self, loader: Any, cleanup: ExitStack, max_passes: int | None) -> Iterator[list[Any]]:
         """Yield the micro-batches of each step, for Session.steps(). `cleanup` restores the loader."""
-        rows = loaders.count_rows([loader])
-        is_table = rows is not None and not loaders.is_stream(loader)
+        is_table = loaders.is_table(loader)
         if is_table:
-            self.check_table(rows or 0)
-            self.compare_rows(loader.dataset, loader)  # type: ignore[attr-defined]
+            self.check_table(len(loader.dataset))
+            self.compare_rows(loader.dataset, loader)
         loaders.reseed_workers(loader, self._seed)
         if not isinstance(loader, Iterator):  # a generator is the script's own sampling
             self.declare_loader()
         if not self.divide(loader, cleanup, accumulation=self.work.job.accumulation, max_passes=max_passes):
             loaders.reseed_order(loader, self._seed)
-        counts_passes = self.is_divided and not is_table  # its reader knows the passes of the whole run
-        epochs = loaders.read_epochs(loader, None if counts_passes else max_passes)
+        # The reader of a divided stream counts the passes of the whole run.
+        epochs = loaders.read_epochs(loader, None if self.is_divided else max_passes)
         for micro_batches in loaders.group_steps(epochs, partial(self.work.size_step, 0), spans_epochs=not is_table):
             self.count_batches(micro_batches)
             yield micro_batches

@@ -23,7 +23,9 @@ PREFETCHED_BATCHES = 8
 NO_BATCHES = "the loader has no batches; check the data's path, and that it holds at least one whole batch"
 
 
-def check_passes(max_passes: object) -> None:
+def check_passes(loader: Any, max_passes: object) -> None:
+    if max_passes is not None and is_table(loader):
+        raise SettingError("max_passes is for streams; give the passes over a map-style dataset as Job(epochs=...)")
     if max_passes is not None and not (isinstance(max_passes, int) and max_passes >= 1):
         raise SettingError(f"max_passes must be a whole number above 0, or None, not {max_passes!r}")
 
@@ -66,6 +68,11 @@ def is_dispatched(loader: Any) -> bool:
 def shards_of(loader: Any) -> Shards[Any] | None:
     dataset = loader if isinstance(loader, Shards) else getattr(unwrap(loader), "dataset", None)
     return dataset if isinstance(dataset, Shards) else None
+
+
+def is_table(loader: Any) -> bool:
+    """Whether the loader reads a map-style dataset."""
+    return count_rows([loader]) is not None and not is_stream(loader)
 
 
 def is_stream(loader: Any) -> bool:

@@ -89,11 +89,13 @@ class Shards(IterableDataset[T]):
 
     def _read_whole(self, index: int) -> Iterator[T]:
         """Yield a shard's items. Libraries would divide them among the workers again, so they are shown only one."""
-        if (worker := get_worker_info()) is None:
+        worker = get_worker_info()
+        if worker is None or worker.num_workers == 1:
             yield from self.open_shard(index)
             return
         only_worker = copy(worker)
-        vars(only_worker).update(id=0, num_workers=1)
+        object.__setattr__(only_worker, "id", 0)
+        object.__setattr__(only_worker, "num_workers", 1)
 
         def as_only_worker(function: Callable[..., Any], *arguments: Any) -> Any:
             vars(torch_worker)["_worker_info"] = only_worker

@@ -180,7 +180,7 @@ class Allocator:
         is_last = self.rows_left is not None and not self._free
         is_unread = is_first_corpus and self.unread == [(0, MAX_POSITION)]
         last_shard = max([self.corpus.shard_of(self.unread[-1][0] - 1), *self._crowds])
-        reserve = last_shard + 1
+        reserve = min(last_shard + 1, MAX_DATASET_SIZE)
         count = max(1, len(self.readers))
         for who, readers in self.learners.items():
             ranges = tuple(tuple(reader.ranges[:LEASED_RANGES]) for reader in readers)
@@ -347,6 +347,7 @@ class Allocator:
 
     def _survey(self) -> None:
         drawn = [each for readers in self.learners.values() for reader in readers[:1] for each in reader.demand.drawn]
+        drawn = without(drawn, [(MAX_POSITION // 2, MAX_POSITION)])  # a false report must not claim everything
         self._free = without(self.unread, [*self._leased(), *drawn, *self._beyond_job()])
         if not self.corpus.is_table:
             self._crowds = Counter(shard for reader in self.readers for shard in self._shards_of(reader))

@@ -138,6 +138,8 @@ class Division:
         for who, worker in self._workers.items():
             if worker.is_suspended and worker.corpus is not None and worker.corpus.key in self.allocators:
                 leases[who] = Lease(self.allocators[worker.corpus.key].corpus, ranges=(), is_suspended=True)
+            if worker.counts.rows and who in leases:  # it has compared them, and they would double the heartbeat
+                leases[who] = leases[who]._replace(corpus=leases[who].corpus._replace(probes=()))
         assigned = (Assignment(*who, worker.quota, leases.get(who)) for who, worker in self._workers.items())
         return tuple(each for each in assigned if each.quota or each.lease)
 

@@ -14,8 +14,8 @@ import torch
 import transformers
 from adapted import Model, Module, batches, rows
 from decoupled_diloco import SettingError, attach
-from decoupled_diloco.adapters.batches import PREFETCHED_BATCHES
 from decoupled_diloco.adapters.huggingface import DilocoCallback
+from decoupled_diloco.learner.data.loaders import PREFETCHED_BATCHES
 from facts import assert_mentions, raises_with
 from run import START_SECONDS, Process
 from safetensors.torch import load_file

@@ -21,7 +21,8 @@ import itertools, os, sys, time, torch, decoupled_diloco
 model = torch.nn.Linear(4, 1)
 if "RANK" in os.environ:
     torch.distributed.init_process_group("gloo")
-with decoupled_diloco.join(model, None, epochs=int(sys.argv[1]), steps_per_epoch=20, join_timeout_seconds=300) as run:
+job = decoupled_diloco.Job(steps=20 * int(sys.argv[1]), epochs=int(sys.argv[1]))
+with decoupled_diloco.join(model, None, job=job, join_timeout_seconds=300) as run:
     for sample in itertools.count():
         model.bias.data += 0.01
         time.sleep(0.005)

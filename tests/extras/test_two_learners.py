@@ -72,4 +72,4 @@ def test_the_summary_says_when_learners_read_the_same_stream(tmp_path: Path, lib
             learner.join()
             assert learner.exitcode == 0
     warnings = json.loads((run.directory / "summary.json").read_text("utf-8"))["warnings"]
-    assert ("stream_not_shared" in warnings) == (count > 1)
+    assert ("rows_repeated" in warnings) == (count > 1)
