@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 SCRIPT = """
 import signal, torch, decoupled_diloco
 model = torch.nn.Linear(4, 4)
-session = decoupled_diloco.join(model, None, steps=6)
+session = decoupled_diloco.join(model, None, job=decoupled_diloco.Job(steps=6))
 session.log(lr=0.1)
 while session.step(1):
     model.weight.data += 1

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from decoupled_diloco import join
+from decoupled_diloco import Job, join
 from decoupled_diloco.common.net import sockets
 from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.learner.session import Session
@@ -44,7 +44,7 @@ def network() -> nn.Module:
 def train(address: str, name: str, after_step: Callable[[Session], object], steps: int | None = STEPS) -> Session:
     """Each step adds 1 to every parameter."""
     model = network()
-    with join(model, None, address=address, name=name, steps=steps) as session:
+    with join(model, None, address=address, name=name, job=Job(steps=steps)) as session:
         while not session.finished:
             with torch.no_grad():
                 for parameter in model.parameters():

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from decoupled_diloco import join
+from decoupled_diloco import Job, join
 from decoupled_diloco.common.net.messages import MAX_METRIC_NAMES, Metrics
 from decoupled_diloco.common.registry.registry import list_runs
 from decoupled_diloco.common.run.folder import RunFolder
@@ -67,7 +67,7 @@ def test_the_syncer_waits_for_an_evaluation_of_the_final_model(tmp_path: Path) -
     with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
         run.stop()
         run.start(drain_seconds=600.0)
-        with join(model, None, address=run.address, run="run", steps=6) as session:
+        with join(model, None, address=run.address, run="run", job=Job(steps=6)) as session:
             while session.step(1):
                 model.weight.data += 1
             finished_at = run.syncer.clock.now()
@@ -83,7 +83,7 @@ def test_a_script_that_has_logged_before_may_evaluate_for_longer_than_the_quiet_
     with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
         run.stop()
         run.start(drain_seconds=quiet_seconds)
-        with join(model, None, address=run.address, run="run", steps=6) as session:
+        with join(model, None, address=run.address, run="run", job=Job(steps=6)) as session:
             session.log(lr=0.1)
             while session.step(1):
                 model.weight.data += 1
@@ -100,7 +100,7 @@ def test_the_results_do_not_wait_for_a_script_that_hangs(tmp_path: Path) -> None
     with logged(tmp_path) as events, syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
         run.stop()
         run.start(drain_seconds=600.0, storage=str(storage))
-        with join(model, None, address=run.address, run="run", name="sleeper", steps=6) as session:
+        with join(model, None, address=run.address, run="run", name="sleeper", job=Job(steps=6)) as session:
             while session.step(1):
                 model.weight.data += 1
             summary = wait_for(folder.summary, "the summary is written")
@@ -120,7 +120,7 @@ def test_a_script_that_has_logged_and_then_hangs_cannot_keep_the_syncer_from_exi
     with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
         run.stop()
         run.start(drain_seconds=600.0, drain_most_seconds=2.0)
-        with join(model, None, address=run.address, run="run", steps=6) as session:
+        with join(model, None, address=run.address, run="run", job=Job(steps=6)) as session:
             session.log(lr=0.1)
             while session.step(1):
                 model.weight.data += 1
@@ -176,7 +176,7 @@ def test_a_learner_with_too_many_names_can_still_log_its_evaluation_loss(tmp_pat
 WITHOUT_CLOSE = """
 import sys, torch, decoupled_diloco
 model = torch.nn.Linear(4, 4)
-session = decoupled_diloco.join(model, None, address=sys.argv[1], run="run", steps=6)
+session = decoupled_diloco.join(model, None, address=sys.argv[1], run="run", job=decoupled_diloco.Job(steps=6))
 while session.step(1):
     model.weight.data += 1
 session.log(eval_loss=1.5)

@@ -12,7 +12,7 @@ from typing import Any
 import mesh_long_run
 import pytest
 import torch
-from decoupled_diloco import join
+from decoupled_diloco import Job, join
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import PeerLost, SettingError
 from decoupled_diloco.common.run.folder import CHECKPOINT
@@ -132,7 +132,7 @@ def test_a_trace_shows_capture_and_adoption(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_wait_for_lets_a_later_learner_bring_the_checkpoint(tmp_path: Path) -> None:
     def start_of(name: str, fraction: float) -> float:
-        with join(torch.nn.Linear(4, 4), None, address=run.address, name=name, start_fraction=fraction) as session:
+        with join(torch.nn.Linear(4, 4), None, address=run.address, name=name, job=Job(start=fraction)) as session:
             return session.progress.fraction
 
     with logged(tmp_path) as events, syncer_run(tmp_path, steps=100, **SMALL) as run, ThreadPoolExecutor() as pool:

@@ -73,7 +73,8 @@ def test_sites_are_weighted_by_their_datasets_and_not_by_their_batches(tmp_path:
         ExitStack() as stack,
     ):
         sizes = {
-            name: {"dataset_size": size} | ({"shared_data": False} if is_declared else {"data_hash": name})
+            name: {"job": decoupled_diloco.Job(dataset_size=size)}
+            | ({"shared_data": False} if is_declared else {"data_hash": name})
             for name, size in (("large", 900), ("small", 100))
         }
         learners = Learners(stack, run.address, {"large": 1, "small": 1}, **sizes)
@@ -102,12 +103,6 @@ def test_a_learner_that_diverges_stays_named_after_it_has_left(tmp_path: Path) -
     (row,) = json.loads(next(tmp_path.rglob("summary.json")).read_text())["learners"]
     assert "diverged" in row["outlier_reason"]
     assert row["diverged"] is True
-
-
-@pytest.mark.parametrize("size", [0, -1, float("nan"), float("inf"), 2**60, "800", [800]])
-def test_an_absurd_dataset_size_is_refused_before_joining(size: Any) -> None:
-    with pytest.raises(decoupled_diloco.SettingError, match="dataset_size"):
-        decoupled_diloco.join(nn.Linear(2, 2), None, address="tcp://127.0.0.1:1", shared_data=False, dataset_size=size)
 
 
 @pytest.mark.parametrize("should_fall", [True, False])

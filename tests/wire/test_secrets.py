@@ -149,7 +149,7 @@ SCRIPT = """
 import decoupled_diloco, torch
 model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with decoupled_diloco.join(model, optimizer, steps=24, tape="tape") as session:
+with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=24), tape="tape") as session:
     while not session.finished:
         model(torch.randn(4)).sum().backward()
         optimizer.step()

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from decoupled_diloco import join
+from decoupled_diloco import Job, join
 from decoupled_diloco.common.config import CHUNK_BYTES, LearnerConfig, TaskSettings
 from decoupled_diloco.common.errors import SettingError, Unavailable
 from decoupled_diloco.learner.net.discovery import discover
@@ -98,7 +98,13 @@ def test_different_data_is_announced_to_the_syncer_and_to_both_sites(tmp_path: P
         for name, size in (("home", 300), ("cloud", 100)):
             model = nn.Linear(4, 4)
             session = join(
-                model, None, address=config.broker, run=config.run, name=name, data_hash=name, dataset_size=size
+                model,
+                None,
+                address=config.broker,
+                run=config.run,
+                name=name,
+                data_hash=name,
+                job=Job(dataset_size=size),
             )
             stack.callback(session.abort)
         wait_for(lambda: len(events("data_differs")) == 3, "the warnings")

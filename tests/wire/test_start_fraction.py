@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco import join
+from decoupled_diloco import Job, join
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.learner.lr_scaling import schedule_fraction
 from decoupled_diloco.learner.session import Session
@@ -21,10 +21,10 @@ from waiting import wait_for
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-def joined(address: str | None, fraction: Any, **options: Any) -> Session:
+def joined(address: str | None, start: Any, name: str | None = None, **fields: Any) -> Session:
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters())
-    return join(model, optimizer, address=address, optional=True, steps=100, start_fraction=fraction, **options)
+    return join(model, optimizer, address=address, optional=True, name=name, job=Job(steps=100, start=start, **fields))
 
 
 @pytest.mark.parametrize("fraction", [-0.1, 1, 75, math.nan, "0.5"])
@@ -53,7 +53,7 @@ def test_a_run_continues_the_schedule_of_the_run_that_saved_its_checkpoint(
 @pytest.mark.parametrize("length", [{}, {"epochs": 1, "dataset_size": 400}])
 def test_the_start_survives_a_restart_and_a_later_checkpoint_is_reported(tmp_path: Path, length: Any) -> None:
     with logged(tmp_path) as events, syncer_run(tmp_path, open_length=True, fragments=2, overlap=1) as run:
-        with joined(run.address, 0.5, name="a", start_delay=0.25, **length) as session:
+        with joined(run.address, {"fraction": 0.5, "delay": 0.25}, name="a", **length) as session:
             assert session.progress.fraction == 0.5
         run.stop()
         run.start(open_length=True)

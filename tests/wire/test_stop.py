@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco import RunStopped, Session, SettingError, join
+from decoupled_diloco import Job, RunStopped, Session, SettingError, join
 from decoupled_diloco.broker.acl import Rule
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.net.auth_keys import Key, KeyRing
 from decoupled_diloco.common.net.messages import Plane
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.launcher.preflight import prepare, syncer_config
-from decoupled_diloco.learner.length import may_stop
+from decoupled_diloco.learner.arguments import may_stop
 from decoupled_diloco.monitor.read_status import read_summary
 from decoupled_diloco.monitor.watch import line
 from facts import assert_mentions, numbers_in
@@ -45,7 +45,7 @@ def test_the_length_and_an_early_end_survive_restarts(
     folder, model = tmp_path / "run", nn.Linear(4, 4)
     with logged(tmp_path) as events, syncer_run(tmp_path) as run:
         restart(run, folder)
-        with join(model, None, address=run.address, run="run", steps=60, epochs=3) as session:
+        with join(model, None, address=run.address, run="run", job=Job(steps=60, epochs=3)) as session:
             assert session.progress.steps == session.settings.steps == 60
             assert numbers_in(events("run_length")[-1]["message"]) == [3, 60], "epochs and steps"
             train(session, model, 20)
@@ -54,7 +54,7 @@ def test_the_length_and_an_early_end_survive_restarts(
         assert not events("length_differs") + events("epochs_differ")
 
         restart(run, folder)
-        with join(model, None, address=run.address, run="run", steps=999) as session:
+        with join(model, None, address=run.address, run="run", job=Job(steps=999)) as session:
             assert numbers_in(events("epochs_differ")[0]["message"]) == [999 / 20, 3], "in epochs"
             train(session, model, 10)
         wait_for(lambda: run.rounds.clock.t == 30, "the last report has arrived")
@@ -66,12 +66,12 @@ def test_the_length_and_an_early_end_survive_restarts(
         assert_mentions(status.metrics.ended_early or "", "operator")
         assert_mentions(line(status), "finished", "30/60", "1.50 of 3", status.metrics.ended_early)
         assert RunFolder(folder).has_finished(60)
-        with join(model, None, address=run.address, run="run", steps=60) as session:
+        with join(model, None, address=run.address, run="run", job=Job(steps=60)) as session:
             assert (session.finished, session.progress.step) == (True, 30)
 
         restart(run, folder, steps=70)
         before = model.weight.clone()
-        with join(model, None, address=run.address, run="run", steps=60) as session:
+        with join(model, None, address=run.address, run="run", job=Job(steps=60)) as session:
             train(session, model, 1000)
             assert (session.finished, session.local_steps) == (True, 40)
         assert torch.all(model.weight > before)

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 import structlog
-from decoupled_diloco.common.config import ScriptLength
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.net.messages import Hello, Metrics, Receipt, Stop, Update
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.syncer import status
@@ -101,8 +101,8 @@ def eventful_run(guard: Guard) -> object:
         storage.entries[network.syncer.wal.position + 1] = network.syncer.log_entry()
         network.kill_syncer(0.1)
 
-    steady = run.add("steady", ScriptLength(), lambda me: me.train(0.5))
-    run.add("diverging", ScriptLength(), diverge)
+    steady = run.add("steady", Job(), lambda me: me.train(0.5))
+    run.add("diverging", Job(), diverge)
     network.at(1.4, cause_warnings)
     network.at(1.5, log_too_often)
     network.at(2.5, lambda: setattr(network.syncer.health, "storage_problem", "the disk is full"))

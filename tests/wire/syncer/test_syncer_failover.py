@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.config import ScriptLength
+from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.errors import LogDamaged, SettingError, Superseded
 from decoupled_diloco.common.net.messages import LearnerHeartbeat, SyncerHeartbeat
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.launcher.preflight import prepare
+from decoupled_diloco.learner.state.identity import Script
 from decoupled_diloco.monitor.read_status import RunSource
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.lease import process_name
@@ -52,7 +53,7 @@ def test_a_stopped_leader_hands_over_and_redis_follows(tmp_path: Path) -> None:
         syncer_run(tmp_path, redis.url, open_length=True) as run,
         spare_of(run, open_length=True) as spare,
     ):
-        learner = run.learner("a", merges=0, length=ScriptLength(steps=777))
+        learner = run.learner("a", merges=0, script=Script(Job(steps=777)))
         learner.merge()
         assert not spare.syncer.checkpoints.log.term
         run.stop()

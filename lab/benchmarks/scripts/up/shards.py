@@ -1,9 +1,9 @@
-"""Measures the cost of Session.shards(), for a learner that joins after 90% of 1,000 shards.
+"""Measures the cost of Shards, for a learner that joins after 90% of 1,000 shards.
 
     python lab/benchmarks/scripts/up/shards.py --ranks 2
 
 A first learner reads 900 shards and leaves. A second one counts the shards that it opens before its first step, and
-then mixes steps of 100 ms that take their four batches from shards(), and from a plain iterator.
+then mixes steps of 100 ms that take their four batches from Shards, and from a plain iterator.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from itertools import count, islice
+from collections.abc import Iterator, Sequence
+from itertools import islice, repeat
 from random import Random
 from statistics import fmean
 
@@ -31,25 +32,25 @@ def learn() -> None:
 
     def open_shard(index: int) -> range:
         opened.append(index)
-        return range(SHARD_BATCHES)
+        return range(index * SHARD_BATCHES, (index + 1) * SHARD_BATCHES)
 
     dist.init_process_group("gloo")
     model = torch.nn.Linear(64, 64)
-    with decoupled_diloco.join(model, None) as session:
-        batches = session.shards(SHARDS, open_shard)
-        for _ in range(90):
-            list(islice(batches, SHARDS * SHARD_BATCHES // 100 // session.data_world_size))
+    shards = decoupled_diloco.Shards(SHARDS, open_shard)
+    # The extra batch in each step makes this learner leave in the middle of a shard.
+    job = decoupled_diloco.Job(accumulation=SHARDS * SHARD_BATCHES // 100 // dist.get_world_size() + 1)
+    with decoupled_diloco.join(model, None, job=job) as session:
+        for _ in islice(session.steps(shards), 90):
             session.step(1)
-        next(batches)  # leave in the middle of a shard
 
     opened.clear()
-    with decoupled_diloco.join(model, None) as session:
-        sources = [session.shards(SHARDS, open_shard), count()]
+    with decoupled_diloco.join(model, None, job=decoupled_diloco.Job(accumulation=ACCUMULATION)) as session:
+        sources: list[Iterator[Sequence[int]]] = [session.steps(shards), repeat(range(ACCUMULATION))]
         seconds: tuple[list[float], list[float]] = [], []
         # In a random order, because merges fall on every n-th step.
         for step, source in enumerate([0, *Random(0).choices([0, 1], k=STEPS)]):
             began_at = time.perf_counter()
-            for _ in islice(sources[source], ACCUMULATION):
+            for _ in next(sources[source]):
                 time.sleep(STEP_SECONDS / ACCUMULATION)
             session.step(1)
             seconds[source].append(time.perf_counter() - began_at)
