@@ -226,11 +226,6 @@ PARTICULAR: dict[tuple[str, str], st.SearchStrategy[Any]] = {
     ("fragment", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS, COUNTS, COUNTS)),
     ("fragment", "name"): st.just("_") | NAMES,
     ("goodbye", "reason"): st.sampled_from(["finished", "left", "stopped", "diverged", "failed"]),
-    ("heartbeat", "shards"): tuples(
-        st.tuples(NAMES, INCARNATIONS, st.integers(1, 2**20), st.booleans(), tuples(RANGES, 2), COUNTS, INCARNATIONS), 2
-    ),
-    ("learner_heartbeat", "shards"): st.none()
-    | st.tuples(COUNTS, st.integers(1, 2**20), tuples(COUNTS), RANGES, st.tuples(*[COUNTS] * 4)),
     ("hello", "steps"): st.integers(0, 2**40),
     ("welcome", "reason"): text(1000),
     ("receipt", "reason"): text(1000),
