@@ -30,7 +30,7 @@ from ...common.net.messages import Who
 
 REPORT_SECONDS = 2 * HEARTBEAT_SECONDS
 """A reader of shards keeps its rows for this long and one more step, since it may have read them after its report."""
-PIECES = 4
+PIECES = 6
 """A lease in a shard with other readers has this many pieces. Pieces that are still ahead of those can change hands."""
 LOOKAHEAD_FRACTION = 0.6
 """Shards are leased for at most this part of the time left, because a reader cannot return to help a slower one."""

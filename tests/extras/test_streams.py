@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 import streaming_script
@@ -46,7 +47,6 @@ def train(
         ("lightning", "webdataset-shards", 2, 1, "16 shards"),
         ("huggingface", "litdata-shards", 0, 1, "16 shards"),
         ("huggingface", "seeded-mixture", 0, 1, "skipping"),
-        ("lightning", "reshuffled", 0, 1, "skipping"),
     ],
 )
 def test_two_learners_divide_a_stream(

@@ -60,6 +60,8 @@ def main(kind: str) -> None:
                 torch.save(loader.state_dict(), POSITION)
                 os.kill(os.getpid(), signal.SIGKILL)
     Path(f"final-{NAME}").touch()
+    if RANKS > 1:
+        distributed.destroy_process_group()
 
 
 def trained(folder: Path) -> list[int]:

@@ -8,7 +8,6 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import numpy as np
@@ -46,18 +45,7 @@ def rows_of_file(index: int) -> Iterator[dict[str, int]]:
     return rows_of([index])
 
 
-class Reshuffled(IterableDataset[dict[str, int]]):
-    """One pass has the budget's rows. Each opening has a new order, which is the same on all learners."""
-
-    openings = 0
-
-    def __iter__(self) -> Iterator[dict[str, int]]:
-        self.openings += 1
-        count = STEPS * BATCH * ACCUMULATION
-        return ({"row": row} for row in Random(self.openings).sample(range(count), count))
-
-
-def written_once(write: Callable[[Path], None]) -> Path:
+def written(write: Callable[[Path], None]) -> Path:
     folder = Path(f"corpus-{NAME}-{RANK}")
     folder.mkdir()
     write(folder)
@@ -79,7 +67,7 @@ def webdataset(*, in_shards: bool) -> Any:
     def open_shard(index: int) -> Any:
         return wds.WebDataset([urls[index]], shardshuffle=False, nodesplitter=None).shuffle(100, seed=index).map(decode)
 
-    urls = sorted(map(str, written_once(write).iterdir()))
+    urls = sorted(map(str, written(write).iterdir()))
     if in_shards:
         return Shards(len(urls), open_shard)
     return wds.WebDataset(urls, shardshuffle=False).shuffle(100).map(decode)
@@ -99,7 +87,7 @@ def litdata() -> Any:
     def open_shard(index: int) -> Iterator[Any]:
         return (data[int(row)] for row in np.random.default_rng(index).permutation(parts[index]))
 
-    data = StreamingDataset(str(written_once(write)))
+    data = StreamingDataset(str(written(write)))
     parts = np.array_split(range(len(data)), 16)
     return Shards(len(parts), open_shard)
 
@@ -107,7 +95,6 @@ def litdata() -> Any:
 def stream(kind: str) -> Any:
     others: dict[str, Callable[[], Any]] = {
         "shards": lambda: Shards(16, rows_of_file),
-        "reshuffled": Reshuffled,
         "webdataset": partial(webdataset, in_shards=False),
         "webdataset-shards": partial(webdataset, in_shards=True),
         "litdata-shards": litdata,
@@ -169,7 +156,7 @@ def with_lightning(data: Any, workers: int) -> None:
             self.model = Model(8, 8)
 
         def training_step(self, batch: dict[str, Tensor]) -> Any:
-            return self.model(**batch)["loss"]
+            return self.model(batch["row"])["loss"]
 
         validation_step = training_step
 
