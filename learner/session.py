@@ -211,8 +211,9 @@ def join(
 
     Examples:
         ```python
-        with decoupled_diloco.join(model, optimizer, job=Job(steps=1200)) as session:
-            for [(inputs, targets)] in session.steps(loader):
+        job = decoupled_diloco.Job(epochs=3, dataset_size=len(dataset), batch_size=32)
+        with decoupled_diloco.join(model, optimizer, job=job) as session:
+            for [(inputs, targets)] in session.steps(DataLoader(dataset, batch_size=32, shuffle=True)):
                 lr = session.learning_rate(lambda fraction: 3e-4 * (1 - fraction))
                 loss = train_one_step(model, optimizer, inputs, targets, lr)
                 session.step(tokens=targets.numel(), loss=loss)
@@ -328,6 +329,8 @@ class Session:
         self._guard = CallGuard(self.name)
         self._throttle = HostThrottle(local_model.devices)
         self._tape = LearnerTape(link.config.tape, link.me, joined)
+        self._is_in_steps = False
+        """Whether the script is in a loop over steps(), which then acts on a preemption."""
         self._checkpoint_step = joined.t
         """The global step at which should_checkpoint() last returned True."""
         self._evaluated: tuple[int, tuple[int, ...]] | None = None
@@ -405,7 +408,7 @@ class Session:
 
         Raises:
             SystemExit: With code 143 after SIGTERM, or 9 if the run was stopped.
-            SettingError: The shards are empty or differ from the run's, or a shared job does not describe the dataset.
+            SettingError: The data is empty, the shards differ from the run's, or a shared job does not describe the dataset.
 
         Examples:
             ```python
@@ -423,6 +426,8 @@ class Session:
         if threading.current_thread() is threading.main_thread():
             self._sigterm.install(lambda: self._link.mailbox.preempt(self._link.now()), leave_on_sigterm=True)
         with ExitStack() as cleanup:
+            self._is_in_steps = True
+            cleanup.callback(setattr, self, "_is_in_steps", False)
             for micro_batches in self._feed.read(loader, cleanup, max_passes):
                 yield micro_batches
                 if self.finished or self.preempted:
@@ -455,6 +460,7 @@ class Session:
         Returns:
             True while the run continues. False once it has finished; the model then holds the final global weights.
             With `leave_on_sigterm`, also False after SIGTERM or if the run was stopped; `preempted` is then True.
+            A loop over steps() needs neither that option nor this result.
             The run's last call blocks until the final weights arrive.
 
         Raises:
@@ -494,6 +500,8 @@ class Session:
         if pending.is_over:
             self._wait_for_end()
         self._settle_sigterm()
+        if self._is_in_steps:  # a script that broke out of the loop now would take its model for the final one
+            return not self.finished
         return not (self.finished or self.preempted)
 
     def _wait_for_end(self) -> None:

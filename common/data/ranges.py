@@ -37,7 +37,11 @@ def split(ranges: Iterable[Range], count: int) -> tuple[list[Range], list[Range]
 
 def without(ranges: Sequence[Range], removed: Iterable[Range]) -> list[Range]:
     """Return the positions of `ranges` that are not in `removed`, in their original order."""
-    cuts = joined(sorted(removed))
+    return without_sorted(ranges, joined(sorted(removed)))
+
+
+def without_sorted(ranges: Sequence[Range], cuts: Sequence[Range]) -> list[Range]:
+    """Like without(), but for `cuts` that are sorted and disjoint, whose number then hardly matters."""
     rest = []
     for start, stop in ranges:
         position = start

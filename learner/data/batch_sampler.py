@@ -24,8 +24,6 @@ from ..state.row_queue import Drawn
 from ..state.work import Work
 from .loaders import SEEDS, samplers_of
 
-MAX_INDICES = 5_000_000
-"""Larger epochs are not listed. An index takes about 40 bytes, and two epochs are kept."""
 SEGMENTS = 16
 """An epoch is reordered in this many parts. Most batches then keep their neighbors, and two learners rarely coincide
 for longer than one part. Rotating the epoch would be simpler, but at an unlucky distance, they would never part."""

@@ -22,6 +22,7 @@ from torch import distributed
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ...common.config import RunSettings
+from ...common.data.corpus import MAX_READERS
 from ...common.errors import SettingError
 from ..checks.model_warnings import ModelWarnings
 from ..checks.row_sample import sample_rows
@@ -89,6 +90,8 @@ class Feed:
         for micro_batches in loaders.group_steps(epochs, partial(self.work.size_step, 0), spans_epochs=not is_table):
             self.count_batches(micro_batches)
             yield micro_batches
+        if not (self._sees_batches or self.is_divided):  # a divided stream may have been read by the others
+            raise SettingError(loaders.NO_BATCHES)
 
     def divide(
         self,
@@ -114,6 +117,7 @@ class Feed:
             SettingError: The loader reads `Shards` that are not the run's.
         """
         self._shared_batches = None
+        self.is_divided = False
         if not loaders.can_share_stream(loader):
             self.is_divided = self._divide_table(loader, cleanup)
         elif self._link.me.shares_data or loaders.shards_of(loader) is not None:
@@ -305,12 +309,19 @@ class Feed:
         me = self._link.me
         if not (me.shares_data or self.has_fixed_name):
             raise SettingError(_NAMELESS)
+        sharers = learners if me.shares_data else 1
+        if (shared := self.work.orders.job) is None:
+            job_steps: float = self._settings.steps * sharers
+        else:
+            factor = shared.epoch_factor(shared.step_divisor(learners), self._settings.compensation)
+            job_steps = shared.steps * factor
+        ranks = lockstep.data_world_size * sharers
         source = streams.source_of_shards(
             loader,
             shards,
             key=streams.checksum_of(me.data_hash if me.shares_data else (me.name, me.data_hash)),
-            job_batches=(self.work.job.total_steps or self._settings.steps) * step_batches,
-            max_readers=shards.count // (lockstep.data_world_size * (learners if me.shares_data else 1)),
+            job_batches=math.ceil(job_steps * step_batches),
+            max_readers=min(shards.count, MAX_READERS // 4) // ranks,  # the rest is for learners that join later
         )
         probes = streams.probe(shards) if me.shares_data else ()
         first_reader = lockstep.data_rank * source.readers

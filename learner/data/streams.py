@@ -65,7 +65,7 @@ def source_of_shards(loader: Any, shards: Shards[Any], *, key: int, job_batches:
         loader: What the script iterates over.
         shards: Its dataset.
         key: Identifies the corpus.
-        job_batches: The batches that the script's ranks together would read alone.
+        job_batches: The batches that the run's first learners are going to read together.
         max_readers: The most shards that this process should read at a time.
     """
     batch_size = getattr(loader, "batch_size", None) or 1

@@ -164,17 +164,16 @@ class Work:
             self._full_steps += self.batch_share
             if self.orders.state is not None:
                 self._learners += (self.orders.state.learners - self._learners) / SMOOTHING_STEPS
+            for queue in self.shard_queues:
+                queue.complete(len(queue.drawn))
             if self.reads_table:
-                self._complete_rows(
-                    round_up(self._full_steps * self.step_work) - round_up(steps_before * self.step_work)
-                )
+                rows_before = round_up(steps_before * self.step_work)
+                self._complete_rows(round_up(self._full_steps * self.step_work) - rows_before)
                 self.report = DataReport(self.table.trained)
-            elif self.report is not None:
-                for queue in self.shard_queues:
-                    queue.complete(len(queue.drawn))
+            elif self.report is not None and self.report.drawn:
                 # The report has the draws of all ranks, and they may not exchange another if this step is the last.
                 trained = tuple(joined(sorted([*self.report.trained, *self.report.drawn])))
-                self.report = self.report._replace(trained=trained, drawn=()) if self.report.drawn else self.report
+                self.report = self.report._replace(trained=trained, drawn=())
 
     @property
     def step_work(self) -> float:

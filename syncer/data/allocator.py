@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, MAX_DATASET_SIZE
 from ...common.data.corpus import LEASED_RANGES, MAX_POSITION, MAX_READERS, Corpus, Lease, ReadCounts
-from ...common.data.ranges import Range, covered_starts, joined, size_of, split, without
+from ...common.data.ranges import Range, covered_starts, joined, size_of, split, without, without_sorted
 from ...common.net.messages import Who
 
 REPORT_SECONDS = 2 * HEARTBEAT_SECONDS
@@ -129,11 +129,12 @@ class Allocator:
             if len(readers) != len(demand.cursors):
                 readers = [_Reader() for _ in demand.cursors]
             self.learners[who] = readers
+            drawn = joined(sorted(demand.drawn))
             for reader, cursor in zip(readers, demand.cursors, strict=True):
                 reader.demand = demand
                 reader.cursor = cursor
-                if demand.drawn:
-                    reader.ranges = without(reader.ranges, demand.drawn)[:LEASED_RANGES]
+                if drawn:
+                    reader.ranges = without_sorted(reader.ranges, drawn)[:LEASED_RANGES]
                 if cursor is not None and (shard := self.corpus.shard_of(cursor)) not in reader.opened:
                     reader.opened = {shard, *filter(self._is_unfinished, reader.opened)}
 
@@ -353,8 +354,9 @@ class Allocator:
             self._crowds = Counter(shard for reader in self.readers for shard in self._shards_of(reader))
 
     def _revoke(self, removed: Sequence[Range]) -> None:
+        """Take these sorted ranges out of all leases."""
         for reader in self.readers if removed else ():
-            reader.ranges = without(reader.ranges, removed)
+            reader.ranges = without_sorted(reader.ranges, removed)
 
     def _first_rows(self, reader: _Reader, rows: int) -> list[Range]:
         """Return the beginning of a lease, with about this many rows."""

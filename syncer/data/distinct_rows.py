@@ -37,7 +37,8 @@ _REMEDIES: dict[LoaderKind, str] = {
     ),
     "undivided": (
         "the run cannot divide this loader, so read the data through decoupled_diloco.Shards in a plain DataLoader "
-        "(see docs/train/pretraining.md), and leave share_rows on"
+        "(see docs/train/pretraining.md). Leave share_rows on, and in Lightning, use one loader without "
+        "limit_train_batches or reloads"
     ),
     "own": (
         "seed the sampling with session.data_seed, which differs for each learner and restart, or pass a loader to "

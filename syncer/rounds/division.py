@@ -256,9 +256,8 @@ class Division:
                 demand = Demand(rows, _step_seconds(member, untimed_step_seconds), member.who in preferred)
                 report = self._workers[member.who].report
                 if report is not None and not allocator.corpus.is_table:
-                    cursors = (
-                        report.cursors if len(report.cursors) <= room else ()
-                    )  # without readers, it raises an error
+                    # A learner that gets no readers raises an error.
+                    cursors = report.cursors if len(report.cursors) <= room else ()
                     room -= len(cursors)
                     demand = demand._replace(cursors=cursors, drawn=report.drawn)
                 demands[member.who] = demand
@@ -305,9 +304,8 @@ class Division:
 
         total_speed = math.fsum(pace.speed for pace in advancing.values())
         timed_speed = math.fsum(pace.speed for pace in advancing.values() if pace.is_timed) or total_speed
-        is_starting = (
-            not progress.passes and len(self._workers) < self._initial_learners
-        )  # they are welcomed one by one
+        # The first learners are welcomed one by one.
+        is_starting = not progress.passes and len(self._workers) < self._initial_learners
         for member in sharing:
             worker = self._workers[member.who]
             pace = paces[member.who]

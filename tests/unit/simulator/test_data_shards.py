@@ -257,6 +257,43 @@ def test_a_corpus_of_empty_shards_is_an_error(learners: int) -> None:
         corpus.finish()
 
 
+def test_a_loader_without_batches_is_an_error() -> None:
+    run = Run(1)
+    run.add("a", Job(steps=10), lambda me: list(me.session.steps(iter(()))))
+    with pytest.raises(SettingError, match="no batches"):
+        run.finish()
+
+
+def test_a_preempted_loop_exits_even_if_it_would_break_when_step_returns_false() -> None:
+    def train(me: Learner) -> None:
+        with pytest.raises(SystemExit, match="143"):  # noqa: PT012
+            for _ in me.session.steps(Shards(1, lambda _: range(100))):
+                me.spend(0.1)
+                if me.session.local_steps == 20:
+                    me.link.mailbox.preempt(me.network.now)
+                if not me.session.step(1):
+                    break
+
+    run = Run(1)
+    preempted = run.add("a", Job(steps=100), train)
+    run.finish(run.add("b", Job(steps=100), Learner.train, at=10))
+    assert preempted.session.local_steps == 21
+
+
+def test_endless_shards_are_sized_for_all_learners_under_a_fixed_number_of_steps() -> None:
+    read = count()
+
+    def counted(_: Learner, shard: int) -> Iterator[list[Row]]:
+        return ([(shard, row)] for row, _ in zip(count(), read, strict=False))
+
+    corpus = Corpus([0] * 12, 480, 6, steps=120)
+    for name in "abcdef":
+        corpus.add(name, reads=counted, endless=True)
+    trained, distinct = corpus.finish()
+    assert distinct == trained
+    assert next(read) < 1.3 * trained
+
+
 def test_a_shard_that_raises_is_continued_by_another_learner() -> None:
     corpus = Corpus([100] * 16, 800, 1)
     first = corpus.add("a")
