@@ -408,7 +408,7 @@ class Session:
 
         Raises:
             SystemExit: With code 143 after SIGTERM, or 9 if the run was stopped.
-            SettingError: The data is empty, the shards differ from the run's, or a shared job does not describe the dataset.
+            SettingError: The data is empty, its shards are not the run's, or a shared job does not describe it.
 
         Examples:
             ```python

@@ -148,8 +148,8 @@ class ShardReader(Iterator[list[T]]):
         if not (trained_rows and self._decision.lease and self._decision.lease.is_unread):
             return
         message = (
-            "the run continues from a checkpoint, so it skips as many rows from the start as that had trained on. Those "
-            "are the same rows only if one process had read them; to continue another run, use --resume or --init"
+            "the run continues from a checkpoint, so it skips as many rows from the start as that had trained on. "
+            "Those are the same rows only if one process had read them; to continue another run, use --resume or --init"
         )
         log.info("skipping_data", rows_left=trained_rows, message=message)
         position = self._readers[0].cursor.fast_forward(trained_rows)

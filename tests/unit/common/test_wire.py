@@ -20,7 +20,15 @@ from decoupled_diloco.common.config import (
     RunSettings,
     TaskSettings,
 )
-from decoupled_diloco.common.data.corpus import MAX_SHARDS, Assignment, Corpus, DataReport, Lease, ReadCounts
+from decoupled_diloco.common.data.corpus import (
+    LEASED_RANGES,
+    MAX_SHARDS,
+    Assignment,
+    Corpus,
+    DataReport,
+    Lease,
+    ReadCounts,
+)
 from decoupled_diloco.common.data.plan import JobState, Quota, SharedJob
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.hardware import ALL_CORES, Hardware
@@ -518,7 +526,10 @@ def test_the_largest_heartbeat_and_update_of_the_most_learners_and_calls_can_be_
         contributors=tuple(names),
         deferred=tuple(name for name, _ in names),
     )
+    table = Corpus(key=-(2**32), shard_rows=MAX_COUNT, is_table=True)
+    lease = Lease(table, (((MAX_COUNT - 1, MAX_COUNT),) * LEASED_RANGES,), reserve=MAX_COUNT, readers=learners)
     heartbeat = SyncerHeartbeat(
+        assignments=tuple(Assignment(*who, Quota(1.5, 0.5, 0.5, 0.5), lease) for who in names),
         run="r" * 40,
         term=MAX_COUNT,
         state="running",

@@ -47,7 +47,7 @@ def test_a_library_that_splits_by_worker_still_yields_whole_shards() -> None:
 @pytest.mark.parametrize("shards", [2, 8])
 def test_ranks_divide_few_or_many_shards(shards: int) -> None:
     dataset = Shards(shards, open_shard)
-    rows = []
+    rows: list[int] = []
     for rank in range(2):
         dataset.split = rank, 2
         rows += dataset

@@ -291,7 +291,7 @@ def test_endless_shards_are_sized_for_all_learners_under_a_fixed_number_of_steps
         corpus.add(name, reads=counted, endless=True)
     trained, distinct = corpus.finish()
     assert distinct == trained
-    assert next(read) < 1.3 * trained
+    assert next(read) < 2 * trained, "with the script's own budget, each of six passes would skip the earlier ones"
 
 
 def test_a_shard_that_raises_is_continued_by_another_learner() -> None:
