@@ -226,7 +226,9 @@ def efficiency_rows(status: RunStatus) -> Iterator[tuple[str, str]]:
         shares = (f"{(results[f'tokens_{part}'] or 0) / trained:.1%} {part}" for part in ("merged", "pending", "lost"))
         yield "tokens", f"{trained:,} ({', '.join(shares)})"
         distinct = results["distinct_rows"]
-        yield "distinct rows", "unknown" if distinct is None else f"at most {distinct:.0%}"
+        passes = results.get("passes") or 0
+        planned = f" ({passes:.3g} passes give {1 / passes:.0%})" if passes > 1.05 else ""
+        yield "distinct rows", "unknown" if distinct is None else f"at most {distinct:.0%}{planned}"
     if main_loss := status.main_loss:
         yield "lost work", main_loss
     for name, meaning in SHARES.items():

@@ -21,7 +21,8 @@ STALE_STEPS = 4
 _NOT_SCALED = (
     "the learning rate does not follow the run. Each learner takes only part of the script's steps, so a schedule that "
     "counts its own steps or epochs is cut off before it has decayed, and the model can be worse than one machine's. "
-    "Call session.learning_rate() for every step, or keep the script's step count with --steps {}"
+    "Call session.learning_rate() for every step. If the rate is constant, keep the script's steps instead: accumulate "
+    "smaller micro-batches, which the learners divide, or use --steps {}"
 )
 _MISCOUNTED = (
     "the job implies {:.4g} rows per step, but the loader draws a very different number, so the run's length and its "

@@ -52,7 +52,7 @@ def test_the_ranks_of_a_lone_learner_take_exactly_the_steps_of_their_script(tmp_
 
 def test_diloco_stop_finishes_a_run_with_keys(tmp_path: Path) -> None:
     with start(tmp_path, "--host", "127.0.0.1", "--", sys.executable, "train.py", "100000") as up:
-        up.wait_for_output("of the rows that were trained on are distinct", 3 * START_SECONDS)
+        up.wait_for_output("lr_not_scaled", 3 * START_SECONDS)  # both learners have taken a few steps
         with Process(tmp_path / "operator", "stop", str(tmp_path / "runs" / "it")) as stop:
             assert stop.wait(START_SECONDS) == 0, stop.output
         assert [row[:2] for row in results(tmp_path, up)] == [("learner-1", "True"), ("learner-2", "False")], up.output
