@@ -23,6 +23,8 @@ MAX_READERS = 1024
 LEASED_RANGES = 8
 REPORTED_RANGES = 32
 """A heartbeat tells each reader up to LEASED_RANGES ranges, and repeats its last REPORTED_RANGES trained ones."""
+REPORTED_SHARDS = 128
+"""A learner with few readers of shards repeats this many ranges. After an outage, the run misses any earlier ones."""
 PROBED_SHARDS = 4
 """Learners compare the first items of this many shards."""
 
@@ -41,6 +43,10 @@ class Corpus(NamedTuple):
     """The number of positions in each item of a shard."""
     probes: tuple[float, ...] = ()
     """Fingerprints of the first items of evenly spaced shards; empty if they cannot be compared."""
+    skipped_rows: int = 0
+    """The rows of each endless shard that come before its first position, because a checkpoint has trained on them."""
+    may_repeat: bool = True
+    """False if the script limits its passes, so that the run must not plan extra ones."""
 
     @property
     def stride(self) -> int:

@@ -22,8 +22,8 @@ class Job:
         steps: The number of optimizer steps.
         epochs: The number of passes over the dataset, if the script's length is given in those. It needs `steps`, or
             else `dataset_size` and `batch_size`.
-        dataset_size: The rows of the training set. The run needs it, with `batch_size`, to divide a map-style dataset.
-            Sites with private data are weighted by it, and may use any common unit.
+        dataset_size: The rows in one epoch: those of the training set, unless a sampler draws more or fewer. The run
+            needs it, with `batch_size`, to divide a map-style dataset. Sites with private data are weighted by it.
         batch_size: The rows in one optimizer step, over all of the script's ranks and micro-batches. For a stream, it
             is needed only if it differs between learners, and may then be in tokens.
         accumulation: The micro-batches in one optimizer step. The loop must take their actual number from

@@ -66,7 +66,7 @@ RECEIPT_CHUNKS = 4096
 COUNTED_HASHES = 256
 """Number of row hashes in the sample from which the run estimates its share of distinct rows."""
 MAX_HASH = 2**64 - 1
-LoaderKind = Literal["table", "shards", "stream", "undivided", "own"]
+LoaderKind = Literal["table", "shards", "endless", "stream", "undivided", "own"]
 """How a learner gets its rows, which decides the remedy if they repeat: from a sampler that the run divides, from
 `Shards`, from another iterable dataset, from a loader that the run cannot divide, or by the script's own sampling."""
 # The number of rows in a RowSample, and its maximum number of columns.
@@ -298,7 +298,7 @@ _shared_job = _record(
 
 def _corpus(key: Check, is_table: Check) -> Check:
     probes = _list(_real(-MAX_COUNT, MAX_COUNT), PROBED_SHARDS + 1)
-    return _record(Corpus, key, _whole(1, MAX_SHARDS), _count, is_table, _whole(1), probes)
+    return _record(Corpus, key, _whole(1, MAX_SHARDS), _count, is_table, _whole(1), probes, _count, _flag)
 
 
 def _false(value: Any) -> bool:

@@ -111,7 +111,8 @@ class ShardCursor(Generic[T]):
             self.close()
             self._items = iter(self._open_shard(corpus, corpus.shard_of(start)))
             # A shard of a known length is a part of an endless one, and follows its parts in the earlier passes.
-            position = corpus.shard_of(start) * corpus.stride - corpus.pass_of(start) * corpus.shard_rows
+            earlier_rows = corpus.skipped_rows + corpus.pass_of(start) * corpus.shard_rows
+            position = corpus.shard_of(start) * corpus.stride - earlier_rows
         if position < start:
             began_at = self._logged_at = self._now()
             while position < start and next(self._items, NO_ITEM) is not NO_ITEM:

@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from ...common.config import RunSettings
 from ...common.data.corpus import MAX_READERS
 from ...common.errors import SettingError
+from ...common.net.messages import LoaderKind
 from ..checks.model_warnings import ModelWarnings
 from ..checks.row_sample import sample_rows
 from ..net.link import SessionLink
@@ -78,10 +79,12 @@ class Feed:
         """Yield the micro-batches of each step, for Session.steps(). `cleanup` restores the loader."""
         is_table = loaders.is_table(loader)
         if is_table:
-            self.check_table(len(loader.dataset))
+            self._check_epoch(loader)
             self.compare_rows(loader.dataset, loader)
         loaders.reseed_workers(loader, self._seed)
-        if not isinstance(loader, Iterator):  # a generator is the script's own sampling
+        if is_table:
+            self._link.mailbox.row_tally.loader_kind = "table"
+        elif not isinstance(loader, Iterator):  # a generator is the script's own sampling
             self.declare_loader()
         if not self.divide(loader, cleanup, accumulation=self.work.job.accumulation, max_passes=max_passes):
             loaders.reseed_order(loader, self._seed)
@@ -123,8 +126,7 @@ class Feed:
         elif self._link.me.shares_data or loaders.shards_of(loader) is not None:
             self._divide_stream(loader, cleanup, accumulation, max_passes, prefetched, skips_trained=skips_trained)
             self.is_divided = True
-        if self.is_divided and loaders.is_stream(loader):
-            self._link.mailbox.row_tally.loader_kind = "shards" if loaders.shards_of(loader) is not None else "stream"
+            self._link.mailbox.row_tally.loader_kind = _stream_kind(loaders.shards_of(loader))
         return self.is_divided
 
     def declare_loader(self) -> None:
@@ -185,10 +187,30 @@ class Feed:
                 f"dataset_size={rows}, and the rows of one optimizer step as batch_size"
             )
 
+    def _check_epoch(self, loader: Any) -> None:
+        """Like check_table(), but for a loader, whose sampler may draw more or fewer rows than its dataset has."""
+        job = self.work.job
+        if not (job.dataset_size and job.epochs_per_step and isinstance(loader, Sized)):
+            self.check_table(len(loader.dataset))
+        elif self._link.me.shares_data and not self._has_job_epoch(loader):
+            raise SettingError(
+                f"an epoch of the loader has {math.ceil(len(loader) / job.accumulation)} steps of {job.accumulation} "
+                f"micro-batches, but the job implies {job.steps_per_epoch or 1 / job.epochs_per_step:.0f}, so the run "
+                "would have the wrong length; give the Job the rows that the sampler draws in one epoch as "
+                "dataset_size, and the rows of one optimizer step, over all ranks, as batch_size"
+            )
+
+    def _has_job_epoch(self, loader: Any) -> bool:
+        job = self.work.job
+        if not (job.epochs_per_step and isinstance(loader, Sized)):
+            return False
+        declared = job.steps_per_epoch or 1 / job.epochs_per_step
+        return math.isclose(math.ceil(len(loader) / job.accumulation), declared, rel_tol=0.02, abs_tol=1)
+
     def sampler(self, dataset: Sized, *, split_ranks: bool) -> RunSampler:
         """See Session.sampler()."""
         self.compare_rows(dataset)
-        is_leased = self._table_size(len(dataset)) == len(dataset)
+        is_leased = self._link.me.shares_data and self.work.table_size == self.work.job.dataset_size == len(dataset)
         if is_leased:
             self._link.mailbox.row_tally.loader_kind = "table"
         return RunSampler(
@@ -200,12 +222,10 @@ class Feed:
             world_size=self._lockstep.data_world_size if split_ranks else 1,
         )
 
-    def _table_size(self, rows: int | None) -> int:
-        """Return the positions in an epoch of a dataset of this length, or 0 if the run does not lease them."""
-        return self.work.table_size if self._link.me.shares_data and rows == self.work.job.dataset_size else 0
-
     def _divide_table(self, loader: Any, cleanup: ExitStack) -> bool:
-        positions = self._table_size(loaders.count_rows([loader]))
+        rows = loaders.count_rows([loader])
+        is_described = rows is not None and (rows == self.work.job.dataset_size or self._has_job_epoch(loader))
+        positions = self.work.table_size if self._link.me.shares_data and is_described else 0
         if not (
             positions and (self._replace_sampler(loader, cleanup) or self._list_batches(loader, positions, cleanup))
         ):
@@ -271,28 +291,29 @@ class Feed:
         shards = loaders.shards_of(base)
         files = streams.count_files(original) if shards is None and lockstep.group is None else 1
 
+        script_steps = (self.work.orders.job or self._settings).steps
+        trained_steps = round(script_steps * self._settings.start_step / self._settings.steps) if skips_trained else 0
         if shards is not None:
-            source = self._source_of_shards(original, shards, lockstep, learners, step_batches)
+            source = self._source_of_shards(
+                original, shards, lockstep, learners, step_batches=step_batches, trained_steps=trained_steps
+            )
         elif files > 1:
-            resumes = skips_trained and self._settings.start_step > 0
-            source = streams.source_of_files(original, files, learners=learners, resumes=resumes)
+            source = streams.source_of_files(original, files, learners=learners, resumes=trained_steps > 0)
         else:
             source = streams.source_of_batches(original, prefetched)
             if lockstep.group is not None:  # each rank has a stream of its own, and all read the same positions
                 key = streams.checksum_of(self._gather(source.corpus.key))
                 source = replace(source, corpus=source.corpus._replace(key=key))
                 step_batches = accumulation
-        source = replace(source, max_passes=max_passes)
+        source = replace(source, corpus=source.corpus._replace(may_repeat=max_passes is None), max_passes=max_passes)
 
         reader = ShardReader(source, self._link, lockstep, self._timer, self._warnings)
         cleanup.callback(reader.close)
         corpus = reader.open()
         if shards is not None:
             streams.check_same_shards(source.corpus, corpus)
-        shared = self.work.orders.job
-        trained_steps = round((shared or self._settings).steps * self._settings.start_step / self._settings.steps)
-        batch_rows = source.items_per_batch * source.corpus.item_rows
-        reader.start(trained_steps * step_batches * batch_rows if skips_trained else 0)
+        if not corpus.shard_rows:
+            reader.start(trained_steps * step_batches * source.items_per_batch * source.corpus.item_rows)
 
         # DataLoader forbids ordinary assignments. A subclass's own __iter__() still gets to process the batches.
         reads_rows = streams.reads_rows(base) and (shards is not None or files > 1)
@@ -304,7 +325,14 @@ class Feed:
             vars(base).update(persistent_workers=False, _iterator=None)
 
     def _source_of_shards(
-        self, loader: Any, shards: Shards[Any], lockstep: Lockstep, learners: int, step_batches: int
+        self,
+        loader: Any,
+        shards: Shards[Any],
+        lockstep: Lockstep,
+        learners: int,
+        *,
+        step_batches: int,
+        trained_steps: int,
     ) -> Source[Any]:
         me = self._link.me
         if not (me.shares_data or self.has_fixed_name):
@@ -320,7 +348,8 @@ class Feed:
             loader,
             shards,
             key=streams.checksum_of(me.data_hash if me.shares_data else (me.name, me.data_hash)),
-            job_batches=math.ceil(job_steps * step_batches),
+            job_batches=math.ceil(job_steps * (1 - self._settings.start_step / self._settings.steps) * step_batches),
+            trained_batches=trained_steps * step_batches,
             max_readers=min(shards.count, MAX_READERS // 4) // ranks,  # the rest is for learners that join later
         )
         probes = streams.probe(shards) if me.shares_data else ()
@@ -338,3 +367,9 @@ class Feed:
     def _initial_learners(self) -> int:
         heartbeat = self._link.mailbox.heartbeat  # only the first rank has one
         return max(1, *self._gather(heartbeat.initial_learners if heartbeat else 0))
+
+
+def _stream_kind(shards: Shards[Any] | None) -> LoaderKind:
+    if shards is None:
+        return "stream"
+    return "endless" if shards.endless else "shards"

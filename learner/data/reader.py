@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
-from ...common.data.corpus import MAX_READERS, REPORTED_RANGES, Corpus, DataReport, Lease, ReadCounts
+from ...common.data.corpus import MAX_READERS, REPORTED_RANGES, REPORTED_SHARDS, Corpus, DataReport, Lease, ReadCounts
 from ...common.data.ranges import Range
 from ...common.errors import DilocoError, LimitReached, SettingError
 from ...common.log import get_logger
@@ -34,6 +34,13 @@ SKIP_CHECK_SECONDS = 300.0
 SKIP_CHECK_FRACTION = 0.9
 """Skipping gets a warning above MAX_SKIP_SHARE of the time. It comes in bursts, so it is judged only after
 SKIP_CHECK_SECONDS, or SKIP_CHECK_FRACTION of the run."""
+MEASURED_SHARDS = 2
+MIN_SHARD_BATCHES = 16
+"""Shorter shards lose over 3% of their rows, on average, if their last batch is short or dropped."""
+_SHORT_SHARDS = (
+    "loader workers batch each shard on its own, and these have only about {:.0f} batches each, so their short or "
+    "dropped last ones cost many rows; put more rows into each shard, or use no workers"
+)
 ALL_EMPTY = "all {} shards are empty; check the data's path, and that each shard holds at least one whole batch"
 _SLOW_SKIPPING = (
     "this learner spends {:.0%} of its time on skipping the batches of others; split the data into more shards than "
@@ -55,6 +62,8 @@ class Source(Generic[T]):
     first_reader: int = 0
     """The first one's number among the learner's readers. Ranks with the same number get the same positions."""
     max_passes: int | None = None
+    cuts_batches: bool = False
+    """Whether each shard is batched on its own, so that its last batch is short, or dropped."""
 
 
 @dataclass
@@ -63,7 +72,7 @@ class _Reader(Generic[T]):
     cursor: ShardCursor[T]
     reserve: int
     """The next shard to open without a lease."""
-    queue: RowQueue = field(default_factory=RowQueue)
+    queue: RowQueue
 
 
 class _ReaderState(NamedTuple):
@@ -117,8 +126,10 @@ class ShardReader(Iterator[list[T]]):
         self._timer = timer
         self._warnings = warnings
         numbers = range(source.first_reader, source.first_reader + source.readers)
+        reported = max(REPORTED_RANGES, REPORTED_SHARDS // (source.readers * lockstep.data_world_size))
         self._readers = deque(
-            _Reader(number, ShardCursor(source.corpus, source.open_shard, link.now), number) for number in numbers
+            _Reader(number, ShardCursor(source.corpus, source.open_shard, link.now), number, RowQueue(reported))
+            for number in numbers
         )
         """The reader whose turn it is comes first."""
         self._corpus = source.corpus
@@ -129,6 +140,7 @@ class ShardReader(Iterator[list[T]]):
         self._has_ended = False
         self._first_batch_at: float | None = None
         self._checks_skipping = source.first_reader == 0
+        self._checks_tails = source.first_reader == 0 and source.cuts_batches
         link.mailbox.work.shard_queues = [reader.queue for reader in self._readers]
 
     def open(self) -> Corpus:
@@ -173,6 +185,7 @@ class ShardReader(Iterator[list[T]]):
             raise StopIteration
         self._decision = self._decision._replace(batch_pass=None)
         self._check_skipping()
+        self._check_tails()
         self._readers.rotate(-1)
         items = self._items
         self._items = []
@@ -277,6 +290,14 @@ class ShardReader(Iterator[list[T]]):
             batch_pass=max(passes) if len(passes) == len(ranks) else None,
             has_ended=any(each.has_ended for each in ranks),
         )
+
+    def _check_tails(self) -> None:
+        counts = self._readers[0].cursor.counts
+        if self._checks_tails and counts.ended_shards >= MEASURED_SHARDS:
+            self._checks_tails = False
+            batches = counts.ended_rows / counts.ended_shards / self._corpus.item_rows
+            if batches < MIN_SHARD_BATCHES:
+                self._warnings.warn("data_warning", _SHORT_SHARDS.format(batches))
 
     def _check_skipping(self) -> None:
         now = self._link.now()

@@ -58,7 +58,9 @@ def reads_rows(loader: Any) -> bool:
 
 
 # --- Shards ----------------------------------------------------------------------------------------------------------
-def source_of_shards(loader: Any, shards: Shards[Any], *, key: int, job_batches: int, max_readers: int) -> Source[Any]:
+def source_of_shards(
+    loader: Any, shards: Shards[Any], *, key: int, job_batches: int, trained_batches: int, max_readers: int
+) -> Source[Any]:
     """Describe `shards`, which is `loader` or its dataset.
 
     Args:
@@ -66,12 +68,17 @@ def source_of_shards(loader: Any, shards: Shards[Any], *, key: int, job_batches:
         shards: Its dataset.
         key: Identifies the corpus.
         job_batches: The batches that the run's first learners are going to read together.
+        trained_batches: The batches that a checkpoint had trained on before the run.
         max_readers: The most shards that this process should read at a time.
     """
     batch_size = getattr(loader, "batch_size", None) or 1
     batch_rows = batch_size * shards.rows_per_item
-    shard_rows = min(math.ceil(job_batches / shards.count) * batch_rows, MAX_SHARD_ROWS) if shards.endless else 0
-    corpus = Corpus(key=key, shards=shards.count, shard_rows=shard_rows, item_rows=shards.rows_per_item)
+    corpus = Corpus(key=key, shards=shards.count, item_rows=shards.rows_per_item)
+    if shards.endless:  # without a run, they take turns, so a checkpoint has read an even part of each
+        corpus = corpus._replace(
+            shard_rows=min(math.ceil(job_batches / shards.count) * batch_rows, MAX_SHARD_ROWS),
+            skipped_rows=math.ceil(trained_batches / shards.count) * batch_rows,
+        )
     if not getattr(loader, "num_workers", 0):
         return Source(
             corpus=corpus,
@@ -86,7 +93,12 @@ def source_of_shards(loader: Any, shards: Shards[Any], *, key: int, job_batches:
 
     # Each worker reads a shard of its own, so that positions do not depend on the number of workers.
     readers = max(1, min(loader.num_workers, max_readers))
-    return Source(corpus=corpus._replace(item_rows=batch_rows), open_shard=open_in_worker, readers=readers)
+    return Source(
+        corpus=corpus._replace(item_rows=batch_rows),
+        open_shard=open_in_worker,
+        readers=readers,
+        cuts_batches=batch_size > 1,
+    )
 
 
 def _open_one(open_shard: Callable[[int], Iterable[Any]], index: int, _: int) -> Iterable[Any]:
@@ -155,7 +167,9 @@ def source_of_files(loader: Any, files: int, *, learners: int, resumes: bool) ->
     corpus = Corpus(key=checksum_of((files, checksums)), shards=shards)
     if reads_rows(loader):
         return Source(corpus=corpus, open_shard=open_shard, items_per_batch=batch_size)
-    return Source(corpus=corpus._replace(item_rows=batch_size), open_shard=open_shard)
+    return Source(
+        corpus=corpus._replace(item_rows=batch_size), open_shard=open_shard, cuts_batches=shards > 1 and batch_size > 1
+    )
 
 
 def source_of_batches(loader: Any, prefetched: Sequence[Any]) -> Source[Any]:

@@ -21,7 +21,8 @@ class RowQueue:
         trained: The most recent ranges that steps have trained on.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, reported_ranges: int = REPORTED_RANGES) -> None:
+        self._reported_ranges = reported_ranges
         self.lease: Sequence[Range] = ()
         self.drawn: Drawn = deque()
         self.undrawn: list[Range] = []
@@ -75,4 +76,4 @@ class RowQueue:
         self._remember([*filter(None, completed), *left_out])
 
     def _remember(self, trained: Iterable[Range]) -> None:
-        self.trained = tuple(joined([*self.trained, *trained])[-REPORTED_RANGES:])
+        self.trained = tuple(joined([*self.trained, *trained])[-self._reported_ranges :])

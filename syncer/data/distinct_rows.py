@@ -22,23 +22,26 @@ COUNT_CAP = 8
 MIN_ROWS = 128
 TOLERANCE = 0.1
 """The run warns once it has counted MIN_ROWS, if the share is this fraction below the expected one."""
+LASTING_TOLERANCE = 0.3
+"""A larger shortfall stays in the summary even if later passes excuse the figure, unless most rows end up distinct."""
 _REMEDIES: dict[LoaderKind, str] = {
     "table": (
-        "give all learners the same rows in the same order, and the same sampler seed and batch settings. Rows also "
-        "repeat during a long outage, or while the run is below its quorum"
+        "give the Job its dataset_size and batch_size, and all learners the same rows in the same order, sampler seed "
+        "and batch settings. Rows also repeat during a long outage, or while the run is below its quorum"
     ),
     "shards": (
         "if a shard starts over by itself, pass endless=True to Shards. Make open_shard(i) return different rows for "
         "each i, and list the files in the same sorted order everywhere. Ignore this if the data has duplicates"
     ),
+    "endless": "make open_shard(i) return different rows for each i, and the same ones on all learners",
     "stream": (
         "seed every shuffle and mixture equally on all learners, as in interleave_datasets(seed=0), or read the data "
         "through decoupled_diloco.Shards"
     ),
     "undivided": (
         "the run cannot divide this loader, so read the data through decoupled_diloco.Shards in a plain DataLoader "
-        "(see docs/train/pretraining.md). Leave share_rows on, and in Lightning, use one loader without "
-        "limit_train_batches or reloads"
+        "(see docs/train/pretraining.md). Do not wrap it, as with tqdm, and leave share_rows on. In Lightning, use "
+        "one loader without limit_train_batches or reloads"
     ),
     "own": (
         "seed the sampling with session.data_seed, which differs for each learner and restart, or pass a loader to "
@@ -63,10 +66,10 @@ class Estimate(NamedTuple):
     """The number of rows behind the estimate."""
     loader_kind: LoaderKind
 
-    def warning(self, planned_share: float) -> str:
+    def warning(self, planned_share: float, tolerance: float = TOLERANCE) -> str:
         """Return a warning if neither the script nor the planned passes explain the repeats; otherwise ''."""
         expected = min(planned_share, self.share_alone)
-        if self.rows < MIN_ROWS or self.share >= (1 - TOLERANCE) * expected:
+        if self.rows < MIN_ROWS or self.share >= (1 - tolerance) * expected:
             return ""
         return (
             f"at most {self.share:.0%} of the rows that were trained on are distinct, where about {expected:.0%} "

@@ -85,19 +85,21 @@ class JobProgress:
         self.done += work
         self.remaining -= work
 
-    def replan(self, paces: Sequence[Pace], *, unread_ratio: float, owed_rows: int) -> None:
+    def replan(self, paces: Sequence[Pace], *, unread_ratio: float, may_repeat: bool, owed_rows: int) -> None:
         """Plan the extra passes that the active learners need, and their learning rate.
 
         Args:
             paces: The learners that are working on the job.
             unread_ratio: If they read a stream: its unread rows, divided by the read ones. Otherwise infinite.
+            may_repeat: Whether their scripts allow further passes over such a stream.
             owed_rows: If they read the job's table: the unread rows of the script's own epochs. Otherwise 0.
         """
         step_divisor = math.fsum(each.speed for each in paces) / max(each.speed / each.batch_share for each in paces)
         wanted = self.job.epoch_factor(step_divisor, self._compensation)
         work = self.remaining / self._epoch_factor
-        may_repeat = self.job.steps <= SHORT_JOB_STEPS or (self.job.has_epochs and self.job.epochs > 1)
-        if work and math.isfinite(unread_ratio) and not may_repeat:  # extra work comes only from unread data
+        prefers_repeats = self.job.steps <= SHORT_JOB_STEPS or (self.job.has_epochs and self.job.epochs > 1)
+        adds_only_unread = math.isfinite(unread_ratio) and not (may_repeat and prefers_repeats)
+        if work and adds_only_unread:
             wanted = min(wanted, max(1.0, unread_ratio * self.done / work))
         if work and not math.isclose(wanted, self._epoch_factor, rel_tol=EPOCH_FACTOR_TOLERANCE):
             planned = round_up(work * wanted) if self.job.table_size else work * wanted

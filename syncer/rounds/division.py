@@ -297,6 +297,7 @@ class Division:
         progress.replan(
             list(advancing.values()),
             unread_ratio=max((each.unread_ratio for each in self.streams if each.learners), default=math.inf),
+            may_repeat=all(each.corpus.may_repeat for each in self.streams if each.learners),
             owed_rows=table.unread_rows(before=progress.job.total) if table is not None and table.learners else 0,
         )
         if table is not None:

@@ -14,7 +14,7 @@ from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Wh
 from ...common.run.metrics import FORGOTTEN, LearnerMetrics, LoggedValue, RunMetrics, Status
 from ...common.tensors.fragments import Plan
 from ...common.units import rounded_time
-from ..data.distinct_rows import DistinctRows
+from ..data.distinct_rows import LASTING_TOLERANCE, TOLERANCE, DistinctRows
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound, Contribution
@@ -232,9 +232,13 @@ class StatusTracker:
         warnings = self._warnings.messages() | (_short_job(rounds) if state == "finished" else {})
         if estimate := self._distinct_rows.estimate():
             more["distinct_rows"] = round(estimate.share, 4)
-            # Not stored, so that it always has the latest figure, and goes away if that is fine.
-            if repeated := estimate.warning(_planned_distinct_share(rounds)):
+            planned_share = _planned_distinct_share(rounds)
+            if lasting := estimate.warning(planned_share, LASTING_TOLERANCE):
+                self._warnings.record("rows_repeated", lasting)
+            if repeated := estimate.warning(planned_share):
                 warnings["rows_repeated"] = repeated
+            elif estimate.share >= 1 - TOLERANCE:
+                warnings.pop("rows_repeated", None)
         return replace(run_metrics(rounds, self.sums, state), **more, warnings=warnings)
 
     def to_json(self, rounds: Rounds, merges: Sequence[tuple[ClosedRound, float, float]]) -> dict[str, Any]:

@@ -81,8 +81,12 @@ def tuples(inner: st.SearchStrategy[Any], limit: int = 5) -> st.SearchStrategy[t
 
 RANGES = tuples(st.sets(COUNTS, min_size=2, max_size=2).map(sorted).map(tuple))
 AMOUNTS = st.floats(0, MAX_COUNT)
-STREAMS = st.builds(Corpus, COUNTS, st.integers(1, MAX_SHARDS), COUNTS, st.just(False), INCARNATIONS, tuples(AMOUNTS))
-TABLES = st.builds(Corpus, st.integers(-(2**32), -1), st.just(1), INCARNATIONS, st.just(True), st.just(1), st.just(()))
+STREAMS = st.builds(
+    Corpus, COUNTS, st.integers(1, MAX_SHARDS), COUNTS, st.just(False), INCARNATIONS, tuples(AMOUNTS), COUNTS
+)
+TABLES = st.builds(
+    Corpus, st.integers(-(2**32), -1), st.just(1), INCARNATIONS, st.just(True), st.just(1), st.just(()), COUNTS
+)
 QUOTAS = st.builds(Quota, st.floats(1, 1e4), st.floats(0, 1), AMOUNTS, AMOUNTS)
 LEASES = st.builds(Lease, STREAMS | TABLES, tuples(RANGES, 2), *[st.booleans()] * 3, COUNTS, INCARNATIONS)
 READ_COUNTS = st.builds(ReadCounts, COUNTS, COUNTS, COUNTS, COUNTS)

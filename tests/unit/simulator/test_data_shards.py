@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import count, pairwise
+from itertools import count, pairwise, product
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -18,6 +18,7 @@ from decoupled_diloco.learner.state.identity import Script
 from diloco_lab.simulator.network import VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
 from scripted_run import Learner, LossyPath, Run
+from torch.utils.data import DataLoader, RandomSampler
 
 Row = tuple[int, int]
 UNEQUAL = [Random(shard).randrange(50, 250) for shard in range(16)]
@@ -292,6 +293,49 @@ def test_endless_shards_are_sized_for_all_learners_under_a_fixed_number_of_steps
     trained, distinct = corpus.finish()
     assert distinct == trained
     assert next(read) < 2 * trained, "with the script's own budget, each of six passes would skip the earlier ones"
+
+
+def test_endless_shards_continue_after_a_checkpoint_s_part_of_each() -> None:
+    corpus = Corpus([0] * 8, 800, steps=200, start_step=100, shares_job=True)
+    for name in "ab":
+        corpus.add(name, reads=lambda _, shard: ([(shard, row)] for row in count()), endless=True)
+    corpus.finish()
+    rows = {row for own in corpus.rows.values() for row in own}
+    assert min(index for _, index in rows) == 50
+    assert len(rows & set(product(range(8), range(50, 100)))) >= 0.97 * 400
+
+
+@pytest.mark.parametrize("learners", [2, 4])
+def test_a_limit_on_the_passes_prevents_extra_ones_that_would_cut_the_schedule(learners: int) -> None:
+    corpus = Corpus([25] * 8, 200, learners)
+    fractions = []
+
+    def train(me: Learner) -> None:
+        for _ in me.session.steps(Shards(8, lambda index: range(25 * index, 25 * index + 25)), max_passes=1):
+            me.spend(0.5)
+            fractions.append(me.session.progress.fraction)
+            me.session.step(1)
+
+    corpus.run.finish(*(corpus.run.add(name, Job(steps=200, epochs=1), train) for name in "abcd"[:learners]))
+    assert max(fractions) > 0.95
+
+
+@pytest.mark.parametrize(("drawn_rows", "declared_rows"), [(100, 100), (1200, 1200), (100, 400)])
+def test_a_sampler_of_another_length_needs_that_length_in_the_job(drawn_rows: int, declared_rows: int) -> None:
+    def train(me: Learner) -> None:
+        table: Any = range(400)
+        for _ in me.session.steps(DataLoader(table, 4, sampler=RandomSampler(table, num_samples=drawn_rows))):
+            me.spend(0.1)
+            me.session.step(4)
+
+    run = Run(1)
+    learner = run.add("a", Job(steps=600, dataset_size=declared_rows, batch_size=4), train)
+    if drawn_rows == declared_rows:
+        run.finish(learner)
+        assert learner.session.local_steps == 600
+    else:
+        with pytest.raises(SettingError, match="has 25 steps of 1 micro-batches, but the job implies 100"):
+            run.finish()
 
 
 def test_a_shard_that_raises_is_continued_by_another_learner() -> None:
