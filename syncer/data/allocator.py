@@ -49,6 +49,8 @@ class Demand(NamedTuple):
     """False if the learner makes no progress, so that others may take all of its rows."""
     cursors: Sequence[int | None] = (None,)
     drawn: Sequence[Range] = ()
+    age_seconds: float = 0.0
+    """The time for which it has been reading since it reported those."""
 
 
 @dataclass
@@ -73,9 +75,13 @@ class _Reader:
         return min(math.ceil(steps * self.demand.rows_per_step), MAX_DATASET_SIZE)
 
     @property
+    def committed_seconds(self) -> float:
+        """The time for which a reader of shards may go on after its report, before it learns of a changed lease."""
+        return REPORT_SECONDS + self.demand.step_seconds
+
+    @property
     def committed_rows(self) -> int:
-        """The rows that a reader of shards may have read before it learns of a change to its lease."""
-        return self.rows_for(REPORT_SECONDS + self.demand.step_seconds)
+        return self.rows_for(self.committed_seconds)
 
 
 class Allocator:
@@ -232,9 +238,11 @@ class Allocator:
         readers = self.readers
         self._survey()
         for reader in readers:
-            reader.target = max(reader.rows_for(seconds), reader.committed_rows)
+            # With equal times ahead of them now, rather than at their reports, readers get their pieces in turns.
+            reader.target = reader.rows_for(max(seconds, reader.committed_seconds) + reader.demand.age_seconds)
             has_company = any(self._crowds[shard] > 1 for shard in self._shards_of(reader))
-            if has_company and self._rows_in(reader.ranges) > 2 * reader.target:
+            has_spare_pieces = PIECES * self._rows_in(reader.ranges) > (PIECES + 2) * reader.target
+            if has_company and has_spare_pieces:  # now, before the others have skipped them
                 reader.ranges = self._first_rows(reader, reader.target)
         self._survey()
         self._drop_distant_ranges()

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
 
-from ...common.config import Compensation
+from ...common.config import HEARTBEAT_SECONDS, Compensation
 from ...common.data.corpus import MAX_READERS, Assignment, Corpus, DataReport, Lease, ReadCounts
 from ...common.data.job import table_size
 from ...common.data.plan import Quota, SharedJob
@@ -123,7 +123,7 @@ class Division:
         for member in everyone:
             self._workers[member.who].is_suspended = member.is_present and (member.is_excluded or not has_quorum)
 
-        self._set_demands(working, active, step_seconds)
+        self._set_demands(working, active, step_seconds, now)
         if self.progress is not None:
             sharing = self._job_workers(everyone, now) if has_quorum else []
             self._set_quotas(self.progress, sharing, active, step_seconds, now)
@@ -242,7 +242,9 @@ class Division:
             rows = corpus.shard_rows * min(member.epochs_per_step, 1.0)
         return rows * self._batch_share(member)
 
-    def _set_demands(self, working: list[Member], active: Collection[Who], untimed_step_seconds: float) -> None:
+    def _set_demands(
+        self, working: list[Member], active: Collection[Who], untimed_step_seconds: float, now: float
+    ) -> None:
         readers = defaultdict[int, list[Member]](list)
         for member in working:
             if (corpus := self._workers[member.who].corpus) is not None:
@@ -259,7 +261,8 @@ class Division:
                     # A learner that gets no readers raises an error.
                     cursors = report.cursors if len(report.cursors) <= room else ()
                     room -= len(cursors)
-                    demand = demand._replace(cursors=cursors, drawn=report.drawn)
+                    age_seconds = min(now - member.heard_at, HEARTBEAT_SECONDS)
+                    demand = demand._replace(cursors=cursors, drawn=report.drawn, age_seconds=age_seconds)
                 demands[member.who] = demand
             allocator.set_demands(demands)
 
