@@ -202,10 +202,12 @@ class Work:
             if quota is None:
                 uncounted = 0.0
             elif self.reads_table:
-                uncounted = quota.speedup * (size_of(self.table.lease) - size_of(self.table.untrained))
+                rows = size_of(self.table.lease) - size_of(self.table.untrained)
+                uncounted = math.floor(quota.speedup * rows / state.epoch_factor)
             else:
-                uncounted = quota.speedup * max(0.0, self._full_steps - quota.counted_steps) * self.step_work
-            steps = min(job.steps_in(state.done + uncounted / state.epoch_factor), job.steps - 1)
+                own_steps = max(0.0, self._full_steps - quota.counted_steps)
+                uncounted = quota.speedup * own_steps * self.step_work / state.epoch_factor
+            steps = min(job.steps_in(state.done + uncounted), job.steps - 1)
             self._estimate = max(self._estimate, announced.exact, steps * announced.steps / job.steps)
             return Progress(
                 self._estimate, announced.steps, self._learners, announced.due, job.start_fraction, job.start_delay

@@ -240,10 +240,11 @@ class Allocator:
         for reader in readers:
             # With equal times ahead of them now, rather than at their reports, readers get their pieces in turns.
             reader.target = reader.rows_for(max(seconds, reader.committed_seconds) + reader.demand.age_seconds)
-            has_company = any(self._crowds[shard] > 1 for shard in self._shards_of(reader))
-            has_spare_pieces = PIECES * self._rows_in(reader.ranges) > (PIECES + 2) * reader.target
-            if has_company and has_spare_pieces:  # now, before the others have skipped them
-                reader.ranges = self._first_rows(reader, reader.target)
+        # If a reader holds too much of a shared shard, all pieces are dealt again, before the others have skipped them.
+        sharing = [each for each in readers if any(self._crowds[shard] > 1 for shard in self._shards_of(each))]
+        if any(PIECES * self._rows_in(each.ranges) > (PIECES + 2) * each.target for each in sharing):
+            for reader in sharing:
+                reader.ranges = self._first_rows(reader, reader.committed_rows)
         self._survey()
         self._drop_distant_ranges()
 

@@ -68,7 +68,10 @@ class JobProgress:
     @property
     def _progress(self) -> float:
         """The completed part of `job.total`. With extra passes over the data, each row counts for less."""
-        return max(0.0, self.job.total - self.remaining / self._epoch_factor)
+        return max(0.0, self.job.total - self._whole_rows(self.remaining / self._epoch_factor))
+
+    def _whole_rows(self, work: float) -> float:
+        return round_up(work) if self.job.table_size else work
 
     def global_step(self, run_steps: int) -> int:
         """Return the global step, which reaches `run_steps` only with the last of the work."""
@@ -102,7 +105,7 @@ class JobProgress:
         if work and adds_only_unread:
             wanted = min(wanted, max(1.0, unread_ratio * self.done / work))
         if work and not math.isclose(wanted, self._epoch_factor, rel_tol=EPOCH_FACTOR_TOLERANCE):
-            planned = round_up(work * wanted) if self.job.table_size else work * wanted
+            planned = self._whole_rows(work * wanted)
             # The rows of an extra pass must not replace those that a dead learner has left in an earlier one.
             self.remaining = min(max(planned, min(owed_rows, self.remaining)), MAX_DATASET_SIZE)
             self._epoch_factor = max(1.0, self.remaining / work)
