@@ -8,10 +8,9 @@ from torch.nn.functional import mse_loss
 model = torch.compile(new_model())
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 with decoupled_diloco.join(model, optimizer) as session:
-    for x, y in batches(session.data_seed):
+    for [(x, y)] in session.steps(batches(session.data_seed)):
         loss = mse_loss(model(x), y)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        if not session.step(tokens=len(x), loss=loss):
-            break
+        session.step(tokens=len(x), loss=loss)

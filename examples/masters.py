@@ -9,7 +9,7 @@ model = new_model().bfloat16()
 masters = {name: parameter.detach().float() for name, parameter in model.named_parameters()}
 optimizer = torch.optim.AdamW(masters.values(), lr=1e-2)
 with decoupled_diloco.join(model, optimizer, masters=masters) as session:
-    for x, y in batches(session.data_seed):
+    for [(x, y)] in session.steps(batches(session.data_seed)):
         loss = mse_loss(model(x.bfloat16()).float(), y)
         loss.backward()
         for name, parameter in model.named_parameters():
@@ -18,5 +18,4 @@ with decoupled_diloco.join(model, optimizer, masters=masters) as session:
         with torch.no_grad():
             for name, parameter in model.named_parameters():
                 parameter.copy_(masters[name])
-        if not session.step(tokens=len(x), loss=loss):
-            break
+        session.step(tokens=len(x), loss=loss)

@@ -13,11 +13,10 @@ optimizers = [
     torch.optim.AdamW(vectors, lr=1e-2, weight_decay=0),
 ]
 with decoupled_diloco.join(model, optimizers) as session:
-    for x, y in batches(session.data_seed):
+    for [(x, y)] in session.steps(batches(session.data_seed)):
         loss = mse_loss(model(x), y)
         model.zero_grad()
         loss.backward()
         for optimizer in optimizers:
             optimizer.step()
-        if not session.step(tokens=len(x), loss=loss):
-            break
+        session.step(tokens=len(x), loss=loss)
