@@ -64,7 +64,8 @@ def test_the_page_answers_the_four_questions_and_updates(url: str, open_page: Op
     see(page, "#answer-work", r"\d%")
     see(page, "#answer-safety.ok", "Saved")
     see(page, "#pace", "tokens/s.* left")
-    see(page, "#about", rf"byte-level transformer, .* parametersData{Path(TEXT).name}Batch.*\d tokens.*rate\d")
+    data = f"Data{Path(TEXT).name}Distinct rowsunknown"
+    see(page, "#about", rf"byte-level transformer, .* parameters{data}Batch.*\d tokens.*rate\d")
     see(page, "#loss-chart canvas")
     page.wait_for_selector("#norm-chart canvas")
     advances(page)
