@@ -23,7 +23,8 @@ from .loaders import count_rows, is_datasets_stream
 from .reader import ShardReader, Source
 from .shards import Shards
 
-COMPARED_ROWS = 8
+COMPARED_ROWS = 32
+"""With 8, about one in twenty pairs of unseeded 80:20 mixtures would begin alike, and be taken for one stream."""
 PROBE_TOLERANCE = 0.05
 """Fingerprints that are this close count as equal, which allows for rounding."""
 _COUNTING_STAGES = ("Skip", "Take", "Step", "Repeat", "Cycling", "RandomlyCycling", "Horizontally")
