@@ -1,4 +1,4 @@
-"""`diloco-lab same-job` and `pretraining`: one machine against several learners that share its job."""
+"""`diloco-lab same-job`, `pretraining` and `scaling`: one machine against several learners that share its job."""
 
 from __future__ import annotations
 
@@ -98,19 +98,43 @@ def pretraining(seeds: tuple[int, ...], out: Path) -> None:
     save(figure(results), file.with_suffix(".png"))
 
 
+@click.command()
+@click.option(
+    "--seed", "seeds", type=click.IntRange(0), multiple=True, default=(11, 12), show_default=True, help="Repeatable."
+)
+@_out_option
+def scaling(seeds: tuple[int, ...], out: Path) -> None:
+    """Compare eight learners with the script alone, on a larger pretraining job.
+
+    The AdamW job of `pretraining` gets twice the width and 3.5 times the steps. Its learning rate is the best of three
+    for the script alone, on the first seed. This takes about an hour on one core. Results are appended to
+    OUT/scaling.jsonl, so the same command resumes after an interruption.
+
+    Example: diloco-lab scaling --seed 11
+    """
+    from ..experiments.scaling import table, trials, tuning_trials
+
+    file = out / "scaling.jsonl"
+    tuning = _train_missing(tuning_trials(seeds[0]), file)
+    best = min(tuning, key=lambda trial: tuning[trial].loss)
+    echo(table(_train_missing(trials(best.job, seeds), file)))
+
+
 def _train_missing(trials: Sequence[Trial], file: Path, data: Path | None = None) -> dict[Trial, Result]:
     """Return the results of `trials`, after training those that `file` lacks and appending them to it."""
     import torch
 
     from ..experiments.jobs import JOBS
     from ..experiments.same_job import append_result, read_results, train
+    from ..experiments.scaling import LARGER_JOBS
 
+    jobs = JOBS | LARGER_JOBS
     torch.set_num_threads(1)
     file.parent.mkdir(parents=True, exist_ok=True)
     results = read_results(file) if file.exists() else {}
     for number, trial in enumerate(trials, 1):
         if trial not in results:
             echo(f"training {number} of {len(trials)}: {trial}", err=True)
-            results[trial] = train(JOBS[trial.job], trial, data)
+            results[trial] = train(jobs[trial.job], trial, data)
             append_result(file, trial, results[trial])
     return {trial: results[trial] for trial in trials}

@@ -36,12 +36,13 @@ from ..simulator.network import TERM, NetworkPath, VirtualNetwork
 from ..simulator.scripts import ScriptedLearner
 from .jobs import Problem, TrainingJob, loss_of
 
-Method = Literal["alone", "half", "control", "default", "shortest"]
+Method = Literal["alone", "half", "control", "default", "shortest", "momentum"]
 """alone: the script without a run. half: the same with half of each batch, which is the work of one of two learners.
 control: one machine with the rows of one learner, and a batch size of its own. The others are runs with `SETTINGS`."""
 SETTINGS: Mapping[Method, Mapping[str, Any]] = {
     "default": {},
     "shortest": {"sync_every": SHORTEST},
+    "momentum": {"outer_lr": 0.7, "outer_momentum": 0.4},
 }
 MICRO_BATCH_SECONDS, STEP_JITTER = 0.5, 0.05
 EVALUATION_BATCH = 125
