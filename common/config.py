@@ -15,6 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
+import msgspec
 from typing_extensions import Self
 
 from .errors import Malformed, SettingError
@@ -221,15 +222,6 @@ def choices(kind: Any) -> Sequence[str]:
     return get_args(kind)[1] if get_origin(kind) is Annotated else ()
 
 
-def _has_type(value: object, kind: Any) -> bool:
-    """Return whether a parsed value suits a field of type `kind`. A bool is not accepted as a number."""
-    if kind is bool or isinstance(value, bool):
-        return kind is bool and isinstance(value, bool)
-    if kind is float:
-        return isinstance(value, int | float)
-    return isinstance(value, int if kind is int else str)
-
-
 @dataclass(frozen=True, kw_only=True)
 class Settings:
     """Base class of all settings. Validates numbers against their bounds, and names against their type's choices."""
@@ -262,16 +254,16 @@ class Settings:
 
     @classmethod
     def from_map(cls, values: Mapping[str, Any]) -> Self:
-        """Parse the result of to_map(). Raise Malformed for a missing or unknown key, or an invalid value."""
-        types = cls.types()
-        if values.keys() != types.keys():
-            raise Malformed("settings", f"expected exactly {', '.join(types)}")
-        for name, value in values.items():
-            if not _has_type(value, types[name]):
-                raise Malformed("settings", f"{name} has the wrong type")
+        """Parse the result of to_map(). Unknown settings are ignored, and missing ones take their defaults.
+
+        Raises:
+            Malformed: The map is empty, or a value is invalid.
+        """
+        if not values:
+            raise Malformed("settings", "there are none")
         try:
-            return cls(**{name: float(value) if types[name] is float else value for name, value in values.items()})
-        except (SettingError, OverflowError) as error:
+            return msgspec.convert(values, cls)
+        except (SettingError, msgspec.ValidationError) as error:
             raise Malformed("settings", str(error)) from error
 
 

@@ -6,20 +6,24 @@ import hashlib
 import os
 import socket
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated
+
+from msgspec import Meta
+
+from .schema import DigestPrefix, Record
 
 CORE_BITS = 48
 """Width of the bit mask of CPU cores. Higher cores wrap around: separate ones may look shared, never the reverse."""
 ALL_CORES = 2**CORE_BITS - 1
 
 
-class Hardware(NamedTuple):
+class Hardware(Record, frozen=True):
     """The CPU cores or the accelerator that a learner computes on. Its IDs are hashes, which are only compared."""
 
-    machine: str = ""
-    accelerator: str = ""
+    machine: DigestPrefix = ""
+    accelerator: DigestPrefix = ""
     """Hash of the accelerator's ID; empty for the CPU."""
-    cores: int = ALL_CORES
+    cores: Annotated[int, Meta(ge=1, le=ALL_CORES)] = ALL_CORES
     """Bit mask of the cores that a learner on the CPU may use."""
 
     def overlaps(self, other: Hardware) -> bool:

@@ -11,9 +11,12 @@ These rules are not part of arXiv 2604.21428.
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
+from typing import Annotated
+
+from msgspec import Meta
 
 from ..config import ENDLESS_STEPS, MAX_DATASET_SIZE, Compensation
+from ..schema import MAX_COUNT, Amount, Count, PositiveCount, Proportion, Record
 from .job import Job, round_up, table_size
 
 AHEAD_FRACTION = 0.05
@@ -47,29 +50,29 @@ MOST_STEPS = 0.85
 """With this fraction of its script's steps, a learner hardly cuts the script's counters and schedule short."""
 
 
-class SharedJob(NamedTuple):
+class SharedJob(Record, frozen=True):
     """The work that the learners divide among themselves, before --compensation adds any.
 
     Work is measured in positions of the job's table or, if it has none, in steps of the first learner's script.
     """
 
-    steps: int
+    steps: PositiveCount
     """Optimizer steps of the first learner's script when it runs alone."""
-    epochs: float = 1.0
+    epochs: Annotated[float, Meta(gt=0, le=MAX_COUNT)] = 1.0
     has_epochs: bool = True
     """False if the length of an epoch is unknown, as for a stream. The whole job then counts as one epoch."""
-    dataset_size: int = 0
-    table_size: int = 0
+    dataset_size: Count = 0
+    table_size: Count = 0
     """The rows of the job's dataset, and the positions in one of its epochs. Both are 0 if it has no table."""
-    batch_size: float = 0.0
+    batch_size: Amount = 0.0
     """The first learner's `Job.batch_size`, or 0 if it is unknown."""
-    accumulation: int = 1
+    accumulation: PositiveCount = 1
     """The micro-batches per step that the learners divide among themselves; 1 if each keeps its whole batch."""
     keeps_steps: bool = False
     """Whether the learners take `steps` steps however many they are, on more rows if necessary."""
-    start_fraction: float = 0.0
+    start_fraction: Proportion = 0.0
     """The part of the job that a script's checkpoint had completed before the run began."""
-    start_delay: float = 0.0
+    start_delay: Proportion = 0.0
     """By how much the schedule lagged `start_fraction` when the checkpoint was saved."""
 
     @classmethod
@@ -192,27 +195,27 @@ class SharedJob(NamedTuple):
         return text
 
 
-class JobState(NamedTuple):
+class JobState(Record, frozen=True):
     """How far the learners are through their shared job, and how --compensation adjusts the training for now."""
 
-    done: float
+    done: Amount
     """Completed work, out of `SharedJob.total`. If the epochs are extended 1.5 times, 3 rows count as 2."""
-    learners: float
+    learners: Annotated[float, Meta(ge=1, le=1e15)]
     """The effective number of learners for which the learning rate is scaled; 1 if they keep the script's steps."""
-    epoch_factor: float
+    epoch_factor: Annotated[float, Meta(ge=1, le=1e15)]
     """The factor by which --compensation currently extends the script's epochs: at 1.5, two epochs become three."""
 
 
-class Quota(NamedTuple):
+class Quota(Record, frozen=True):
     """One learner's part of a shared job. Steps are counted from its join, in whole batches of its script."""
 
-    speedup: float
+    speedup: Annotated[float, Meta(ge=1, le=MAX_COUNT)]
     """The rows per second of all learners together, divided by those of this learner."""
-    batch_fraction: float
+    batch_fraction: Proportion
     """This learner's part of the global batch. Unlike `speedup`, it allows for learners that are not timed yet."""
-    counted_steps: float
+    counted_steps: Amount
     """This learner's steps that `JobState.done` includes."""
-    last_step: float
+    last_step: Amount
     """The step after which this learner has done its part, unless it reads the job's table, whose lease tells that."""
 
 

@@ -2,7 +2,8 @@
 
 Frames: [topic][header: one msgpack map][at most one payload frame]. The topic is RUN "/" KIND "/" DETAIL "/"; the last
 delimiter matters, since subscriptions match prefixes. `decode` checks every field before any use and raises Malformed,
-whose `reason` receivers count. No pickle, no extension types, no nesting deeper than 4.
+whose `reason` receivers count. There is no pickle, and there are no extension types. Unknown fields are ignored, within
+the limits of `unpack`.
 """
 
 from __future__ import annotations
@@ -13,12 +14,14 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgpack
+import msgspec
 
 from ..config import CHUNK_BYTES, MAX_FRAGMENTS, MAX_TENSORS, MESSAGE_BYTES
 from ..errors import Malformed, ProtocolMismatch
-from ..tensors.fragments import Layout, tensor_from_wire
+from ..schema import parse
+from ..tensors.fragments import Layout, TensorSpec
 from ..version import __version__
-from .messages import CHECKS, MAX_CALLS, MESSAGES, PROTOCOL, Chunked, Message, Upload, build_message
+from .messages import MAX_CALLS, MESSAGES, PROTOCOL, Chunked, Message, Upload
 
 try:
     from isal.isal_zlib import crc32  # gives the same value as zlib's, in a fifth of the time
@@ -52,19 +55,12 @@ OWN_VERSION = Version(PROTOCOL, __version__)
 
 def encode(message: Message) -> list[bytes | memoryview]:
     """Encode `message` as frames: topic, header, and the payload if its kind has one."""
-    header = _to_map(message)
-    header["protocol"] = PROTOCOL
-    frames: list[bytes | memoryview] = [message.topic(), msgpack.packb(header)]
+    header = vars(message) | {"protocol": PROTOCOL}
+    payload = header.pop("payload", None)
+    frames: list[bytes | memoryview] = [message.topic(), pack(header)]
     if message.HAS_PAYLOAD:
-        frames.append(message.payload)  # type: ignore[attr-defined]
+        frames.append(payload)
     return frames
-
-
-def _to_map(message: Message) -> dict[str, Any]:
-    fields = {name: getattr(message, name) for name in CHECKS[type(message)]}
-    if "calls" in fields:
-        fields["calls"] = [_to_map(call) for call in fields["calls"]]
-    return fields
 
 
 def decode(frames: Sequence[bytes | memoryview]) -> Message:
@@ -114,7 +110,9 @@ def _decode(frames: Sequence[bytes | memoryview]) -> Message:
         raise Malformed("header", "not a map")
     if header.pop("protocol", None) != PROTOCOL:
         raise ProtocolMismatch(PROTOCOL)
-    message = build_message(cls, header, **({"payload": frames[2]} if cls.HAS_PAYLOAD else {}))
+    if cls.HAS_PAYLOAD:
+        header["payload"] = frames[2]
+    message = parse(header, cls, "field")
     if message.topic() != topic:
         raise Malformed("topic", f"{topic[:80]!r} does not fit the {cls.KIND}'s header")
     if isinstance(message, Chunked):
@@ -122,15 +120,14 @@ def _decode(frames: Sequence[bytes | memoryview]) -> Message:
     return message
 
 
+def pack(value: object) -> bytes:
+    """Serialize a value as msgpack, with each record as a map."""
+    packed: bytes = msgpack.packb(value, default=msgspec.to_builtins)
+    return packed
+
+
 def unpack(frame: bytes | memoryview, what: str) -> Any:
     """Unpack a msgpack value. Raise Malformed with the reason `what` if it is invalid or has an unused type."""
-
-    def unique(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
-        result = dict(pairs)
-        if len(result) != len(pairs):
-            raise ValueError("a key occurs twice")
-        return result
-
     size = len(frame)
     try:
         scan = msgpack.Unpacker(read_size=max(1, size), max_buffer_size=max(1, size))
@@ -140,7 +137,7 @@ def unpack(frame: bytes | memoryview, what: str) -> Any:
             frame,
             raw=False,
             strict_map_key=True,
-            object_pairs_hook=unique,
+            object_pairs_hook=_map_of_unique_keys,
             max_ext_len=0,
             max_str_len=size,
             max_bin_len=0,
@@ -149,6 +146,13 @@ def unpack(frame: bytes | memoryview, what: str) -> Any:
         )
     except (ValueError, TypeError, msgpack.UnpackException, UnicodeDecodeError, RecursionError) as error:
         raise Malformed(what, f"{type(error).__name__}: {error}"[:200]) from error
+
+
+def _map_of_unique_keys(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+    result = dict(pairs)
+    if len(result) != len(pairs):
+        raise ValueError("a key occurs twice")
+    return result
 
 
 def _check_chunk(message: Chunked) -> None:
@@ -170,7 +174,7 @@ NAMED_IN_CALL_BYTES = 96
 NAMED_IN_UPDATE_BYTES = 72
 """Upper bounds of encoded sizes, for computing how many learners fit into a message. A Call takes CALL_BYTES, plus
 NAMED_IN_CALL_BYTES for each learner that it lists. An Update takes NAMED_IN_UPDATE_BYTES for each contributor."""
-ASSIGNMENT_BYTES = 296
+ASSIGNMENT_BYTES = 512
 """Upper bound of the bytes that one learner's `Assignment` takes in a syncer's heartbeat, if it has one reader."""
 
 
@@ -217,14 +221,14 @@ def split(
 
 
 def pack_layout(layout: Layout) -> bytes:
-    """Serialize a layout as a Hello's payload: one msgpack row per tensor, compressed with zlib."""
-    return zlib.compress(b"".join(msgpack.packb(row) for row in layout.to_wire()))
+    """Serialize a layout as a Hello's payload: one msgpack map per tensor, compressed with zlib."""
+    return zlib.compress(b"".join(map(pack, layout.tensors)))
 
 
 def unpack_layout(payload: bytes | memoryview) -> Layout:
     """Parse the layout in a Hello's payload, inflating at most LAYOUT_BYTES. Raise Malformed if it is invalid."""
     try:
-        return Layout.of_tensors(tuple(tensor_from_wire(row) for row in _layout_rows(payload)))
+        return Layout.of_tensors(tuple(parse(row, TensorSpec, "layout") for row in _layout_rows(payload)))
     except (zlib.error, ValueError, TypeError, msgpack.UnpackException, RecursionError) as error:
         raise Malformed("layout", f"{type(error).__name__}: {error}"[:200]) from error
 
@@ -239,7 +243,8 @@ def _layout_rows(payload: bytes | memoryview) -> Iterator[object]:
         strict_map_key=True,
         max_ext_len=0,
         max_bin_len=0,
-        max_map_len=0,
+        max_map_len=MAX_FIELDS,
+        object_pairs_hook=_map_of_unique_keys,
         max_str_len=LAYOUT_ROW_BYTES,
         max_array_len=MAX_NAMES,
     )

@@ -25,11 +25,12 @@ from ..config import DEFAULT_PORT, HEARTBEAT_SECONDS, MESSAGE_BYTES, SILENT_HEAR
 from ..errors import Malformed, ProtocolMismatch, SettingError
 from ..process.limits import check_room
 from ..redaction import KeySource, is_invitation, redact_url
+from ..schema import MAX_COUNT
 from .auth_keys import Key
 from .channels import Channel, Endpoint
 from .connection_monitor import ConnectionMonitor, HostWatch, Refusal
 from .frames import OWN_VERSION, Version, decode, encode
-from .messages import MAX_COUNT, Message, heartbeat_topic
+from .messages import Message, heartbeat_topic
 from .proxy import forwarder_for
 
 Socket = zmq.Socket[bytes]

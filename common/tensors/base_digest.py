@@ -7,9 +7,12 @@ f16 loses small values that bf16 keeps. So a digest holds one hash for each prec
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
+import sys
+from typing import Annotated
 
-from ..errors import Malformed
+from msgspec import Meta
+
+from ..schema import Record
 
 HASH_BYTES = 6
 """Length of each hash: enough to detect mistakes, and small enough for a Hello. It is no defense against lying."""
@@ -17,19 +20,20 @@ BF16_ERROR = 2**-7
 F16_SUBNORMAL_ERROR = 2**-24
 """Tolerances for comparing the RMS of two differently rounded copies of a tensor. BF16_ERROR is relative: twice the
 rounding error of bf16. F16_SUBNORMAL_ERROR is absolute: twice that of an f16 subnormal."""
+Hash = Annotated[str, Meta(max_length=2 * HASH_BYTES)]
 
 
-class BaseDigest(NamedTuple):
+class BaseDigest(Record, frozen=True):
     """Hashes of a frozen base tensor, comparable across dtypes. Integer and quantized tensors have only `exact`."""
 
-    exact: str
+    exact: Annotated[Hash, Meta(min_length=1)]
     """Hash of the values in the first of bf16, f16 and f32 that represents all of them exactly."""
-    bf16: str = ""
-    f16: str = ""
+    bf16: Hash = ""
+    f16: Hash = ""
     """Hash of the tensor's values after rounding to f16. The field `bf16` is the same for bf16."""
-    signs: str = ""
+    signs: Hash = ""
     """Hash of the sign bits, which no rounding changes."""
-    rms: float = 0.0
+    rms: Annotated[float, Meta(ge=0, le=sys.float_info.max)] = 0.0
     """Root mean square of the values."""
     fits_f16: bool = False
     """Whether f16 represents all values exactly."""
@@ -51,12 +55,3 @@ class BaseDigest(NamedTuple):
         # of weights near zero, even if it moves them by less than the rounding error of a typical weight.
         is_same_scale = math.isclose(self.rms, other.rms, rel_tol=BF16_ERROR, abs_tol=F16_SUBNORMAL_ERROR)
         return is_same_scale and self.signs == other.signs
-
-    @staticmethod
-    def from_wire(row: list[object]) -> BaseDigest:
-        """Rebuild a digest from the list of its fields in a message. Raises Malformed if one is invalid."""
-        match row:
-            case [str(exact), str(bf16), str(f16), str(signs), float(rms), bool(fits_f16)] if exact:
-                if math.isfinite(rms) and all(len(each) <= 2 * HASH_BYTES for each in (exact, bf16, f16, signs)):
-                    return BaseDigest(exact, bf16, f16, signs, rms, fits_f16)
-        raise Malformed("layout", "the digest of a base tensor")

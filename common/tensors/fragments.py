@@ -12,10 +12,14 @@ import math
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import zip_longest
-from typing import Any, ClassVar, Literal, get_args
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
 
 from ..config import MAX_TENSORS
 from ..errors import Malformed
+from ..schema import Digest, Proportion, Validated, parse
 from .base_digest import BaseDigest
 
 ALIGN = 128
@@ -52,20 +56,28 @@ MergeKind = Literal["mean", "rda", "hidden", "experts", "lora"]
 Averaging. hidden: RDA, then flattened as a matrix [shape[0], -1]. experts: the same for each matrix of a stack
 [experts, rows, columns]. lora: RDA, then lengthened."""
 
+MAX_ELEMENTS = 2**40
+MAX_ADAPTER_CONFIG_LENGTH = 2**15
+MAX_MODEL_CONFIG_LENGTH = 2**13
+MAX_SUMMARY_LENGTH = 2**10
+TensorName = Annotated[str, Meta(min_length=1, max_length=512)]
+Dimension = Annotated[int, Meta(ge=0, le=MAX_ELEMENTS)]
+Summary = Annotated[str, Meta(max_length=MAX_SUMMARY_LENGTH)]
+
 
 @dataclass(frozen=True, kw_only=True)
-class TensorSpec:
+class TensorSpec(Validated):
     """One tensor of the model. Tied names are one tensor: the first name is `name`, the others are `tied`."""
 
-    name: str
-    shape: tuple[int, ...]
+    name: TensorName
+    shape: Annotated[tuple[Dimension, ...], Meta(max_length=16)]
     dtype: str
     kind: Kind = "trainable"
     """frozen and buffer (a constant buffer) are static: the run sends them once to each joining learner. averaged: a
     buffer of which the run keeps the learners' weighted mean. base: a large or quantized frozen tensor, which is never
     sent."""
     merge: MergeKind = "rda"
-    tied: tuple[str, ...] = ()
+    tied: tuple[TensorName, ...] = ()
     digest: BaseDigest | None = None
     """Hashes of the values, by which learners compare a frozen base tensor that is never sent; otherwise None."""
 
@@ -80,8 +92,19 @@ class TensorSpec:
         """Return whether this base tensor has the values that `digest` identifies, up to rounding."""
         return self.digest.matches(digest) if self.digest and digest else self.digest == digest
 
-    def to_wire(self) -> list[object]:
-        return [self.name, list(self.shape), self.dtype, self.kind, self.merge, list(self.tied), *(self.digest or ())]
+    def validate(self) -> None:
+        if self.numel > MAX_ELEMENTS:
+            raise ValueError(f"the shape of {self.name} is too large")
+        if not can_merge(self.merge, len(self.shape)):
+            raise ValueError(f"the merge kind of {self.name} does not suit its shape")
+        if self.kind == "base":  # it is never sent, so it may have any dtype, such as a quantized one
+            is_dtype_valid = self.dtype.isidentifier()
+        else:
+            is_dtype_valid = self.dtype in (TRAINABLE_DTYPES if self.kind in MERGED_KINDS else DTYPES)
+        if not is_dtype_valid:
+            raise ValueError(f"{self.name} is {self.kind}, and cannot have the dtype {self.dtype}")
+        if self.digest is not None and self.kind != "base":
+            raise ValueError(f"{self.name} has a digest, but is not a base tensor")
 
     @property
     def numel(self) -> int:
@@ -101,29 +124,25 @@ class TensorSpec:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Provenance:
+class Provenance(Validated):
     """Where a model came from, according to its learner. A run keeps that of its first learner. Empty if unknown."""
 
-    MAX_CONFIG_LENGTH: ClassVar[int] = 2**15
-    MAX_MODEL_CONFIG_LENGTH: ClassVar[int] = 2**13
-    MAX_SUMMARY_LENGTH: ClassVar[int] = 2**10
-
-    base: str = ""
+    base: Summary = ""
     """Hub name or path of the pretrained model."""
-    base_revision: str = ""
-    adapter_config: str = ""
+    base_revision: Digest = ""
+    adapter_config: Annotated[str, Meta(max_length=MAX_ADAPTER_CONFIG_LENGTH)] = ""
     """The configuration of its peft adapter, as JSON."""
-    weights_id: str = ""
+    weights_id: Digest = ""
     """Identifies the checkpoint from which the trainable weights were loaded."""
-    start_fraction: float = 0.0
+    start_fraction: Proportion = 0.0
     """The part of the script's training that this checkpoint has completed, from 0 to 1."""
-    start_delay: float = 0.0
+    start_delay: Proportion = 0.0
     """The `Progress.delay` of the run that saved this checkpoint."""
-    model_config: str = ""
+    model_config: Annotated[str, Meta(max_length=MAX_MODEL_CONFIG_LENGTH)] = ""
     """The configuration, as JSON, of a transformers model that has no `base` to take it from."""
-    local: str = ""
+    local: Summary = ""
     """The comma-separated patterns of the tensors that stay at each site. They are not part of the layout."""
-    labels: str = ""
+    labels: Summary = ""
     """Describes the classes of a shared classifier head, in their order."""
 
     @property
@@ -200,7 +219,8 @@ class Layout:
     @cached_property
     def fingerprint(self) -> str:
         """SHA-256 (hex) of the tensors' names, shapes, dtypes and kinds, which must be equal on all learners."""
-        rows = [t.structure.to_wire() for t in self.tensors]
+        # Stored runs contain this hash, so a new field of TensorSpec must not change it.
+        rows = [(t.name, t.shape, t.structure.dtype, t.kind, t.merge, t.tied) for t in self.tensors]
         return hashlib.sha256(json.dumps(rows, separators=(",", ":")).encode()).hexdigest()
 
     def difference(self, other: Layout, own_name: str = "the run", other_name: str = "yours") -> str:
@@ -225,16 +245,16 @@ class Layout:
         digests = {t.name: t.digest for t in other.base}
         return next((t.name for t in self.base if t.name in digests and not t.has_values(digests[t.name])), "")
 
-    def to_wire(self) -> list[list[object]]:
-        """Serialize the layout as one plain list per tensor, for a Hello or a checkpoint's manifest."""
-        return [t.to_wire() for t in self.tensors]
+    def to_wire(self) -> list[dict[str, Any]]:
+        """Return one plain map for each tensor."""
+        return [msgspec.to_builtins(tensor) for tensor in self.tensors]
 
     @staticmethod
     def from_wire(rows: object) -> Layout:
         """Parse the result of to_wire(). Raise Malformed if any value is invalid."""
         if not isinstance(rows, list) or not rows:
             raise Malformed("layout", "not a list of tensors")
-        return Layout.of_tensors(tuple(tensor_from_wire(row) for row in rows))
+        return Layout.of_tensors(tuple(parse(row, TensorSpec, "layout") for row in rows))
 
     @staticmethod
     def of_tensors(tensors: tuple[TensorSpec, ...]) -> Layout:
@@ -249,42 +269,11 @@ class Layout:
         return Layout(tensors)
 
 
-MAX_ELEMENTS = 2**40
-
-
 def can_merge(method: MergeKind, dimensions: int) -> bool:
     """Return whether a merge method applies to a tensor with this number of dimensions."""
     if method == "experts":
         return dimensions == 3
     return method != "hidden" or dimensions >= 2
-
-
-def tensor_from_wire(row: object) -> TensorSpec:
-    """Parse one row of a layout. Raise Malformed if any value is invalid."""
-    if not isinstance(row, list) or len(row) < 6:
-        raise Malformed("layout", "a tensor is not six values")
-    name, shape, dtype, kind, merge, tied, *hashes = row
-    if hashes and kind != "base":
-        raise Malformed("layout", "a tensor is not six values")
-    names = [name, *tied] if isinstance(tied, list) else [None]
-    if not all(isinstance(n, str) and 0 < len(n) <= 512 and n.isprintable() for n in names):
-        raise Malformed("layout", "a tensor's name")
-    if not isinstance(shape, list) or len(shape) > 16:
-        raise Malformed("layout", f"shape of {name}")
-    if not all(type(n) is int and 0 <= n <= MAX_ELEMENTS for n in shape) or math.prod(shape) > MAX_ELEMENTS:
-        raise Malformed("layout", f"shape of {name}")
-    # A base tensor is never sent, so it may have any dtype, such as a quantized one.
-    is_dtype_valid = isinstance(dtype, str) and (dtype.isidentifier() if kind == "base" else dtype in DTYPES)
-    if not is_dtype_valid:
-        raise Malformed("layout", f"dtype of {name}")
-    if kind not in get_args(Kind) or merge not in get_args(MergeKind) or not can_merge(merge, len(shape)):
-        raise Malformed("layout", f"kind or merge kind of {name}")
-    if kind in MERGED_KINDS and dtype not in TRAINABLE_DTYPES:
-        raise Malformed("layout", f"{name} is {kind} and {dtype}")
-    digest = BaseDigest.from_wire(hashes) if hashes else None
-    return TensorSpec(
-        name=name, shape=tuple(shape), dtype=dtype, kind=kind, merge=merge, tied=tuple(tied), digest=digest
-    )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from decoupled_diloco.common.config import CodecName, Settings, setting
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.net.messages import MAX_COUNT
+from decoupled_diloco.common.schema import MAX_COUNT
 from decoupled_diloco.monitor.plan.request import FLATTEN_NS, MERGE_NS, Machine, PlanRequest, parse_machines
 
 MOST_LEARNERS, MOST_CHIPS, MOST_STEPS = 10_000, 10**9, 10**7

@@ -95,7 +95,7 @@ class ShardCursor(Generic[T]):
         while self.counts.rows < rows and not self.are_all_empty:
             (_, position), _ = self.take(position)
             self._log_progress(rows - self.counts.rows)
-        self.counts = self.counts._replace(rows=0, repeated_rows=0)
+        self.counts = self.counts.replace(rows=0, repeated_rows=0)
         return position
 
     def close(self) -> None:

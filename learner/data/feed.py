@@ -303,9 +303,9 @@ class Feed:
             source = streams.source_of_batches(original, prefetched)
             if lockstep.group is not None:  # each rank has a stream of its own, and all read the same positions
                 key = streams.checksum_of(self._gather(source.corpus.key))
-                source = replace(source, corpus=source.corpus._replace(key=key))
+                source = replace(source, corpus=source.corpus.replace(key=key))
                 step_batches = accumulation
-        source = replace(source, corpus=source.corpus._replace(may_repeat=max_passes is None), max_passes=max_passes)
+        source = replace(source, corpus=source.corpus.replace(may_repeat=max_passes is None), max_passes=max_passes)
 
         reader = ShardReader(source, self._link, lockstep, self._timer, self._warnings)
         cleanup.callback(reader.close)
@@ -354,7 +354,7 @@ class Feed:
         )
         probes = streams.probe(shards) if me.shares_data else ()
         first_reader = lockstep.data_rank * source.readers
-        return replace(source, corpus=source.corpus._replace(probes=probes), first_reader=first_reader)
+        return replace(source, corpus=source.corpus.replace(probes=probes), first_reader=first_reader)
 
     def _gather(self, value: T) -> list[T]:
         """Return the `value` of each of the learner's ranks, in their order."""

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
+import msgspec
+
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from ...common.data.corpus import MAX_READERS, REPORTED_RANGES, REPORTED_SHARDS, Corpus, DataReport, Lease, ReadCounts
 from ...common.data.ranges import Range
@@ -22,7 +24,6 @@ from ..net.link import SessionLink
 from ..state.lockstep import Lockstep
 from ..state.row_queue import RowQueue
 from ..state.timing import StepTimer
-from ..state.work import lease_from_lists
 from .cursor import NO_ITEM, ShardCursor
 
 log = get_logger("learner")
@@ -150,7 +151,7 @@ class ShardReader(Iterator[list[T]]):
             self._wait()
             self._exchange()
         corpus = self._decision.lease.corpus if self._decision.lease else self._corpus
-        self._corpus = corpus._replace(item_rows=self._source.corpus.item_rows)
+        self._corpus = corpus.replace(item_rows=self._source.corpus.item_rows)
         for reader in self._readers:
             reader.cursor.corpus = self._corpus
         return corpus
@@ -247,7 +248,7 @@ class ShardReader(Iterator[list[T]]):
             readers = [_state_of(reader) for reader in self._readers]
         own = _RankState(readers, self._items_pass if is_ready else None, has_ended=self._has_ended and not is_ready)
         fields, *rest = self._lockstep.agree_on_data(own, self._decide)
-        lease = lease_from_lists(fields)
+        lease = msgspec.convert(fields, Lease | None)
         if lease is not None and lease != self._decision.lease:
             with work.lock:
                 for reader in self._readers:
@@ -270,7 +271,7 @@ class ShardReader(Iterator[list[T]]):
                 trained=tuple(sorted({positions for each in readers for positions in each.trained})),
                 drawn=tuple(sorted({positions for each in readers for positions in each.drawn})),
                 cursors=tuple(each.cursor for each in readers),
-                counts=ReadCounts.total(*(each.counts for each in readers)),
+                counts=ReadCounts.total(*(msgspec.convert(each.counts, ReadCounts) for each in readers)),
                 is_waiting=is_waiting,
             )
         if is_waiting:

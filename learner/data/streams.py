@@ -76,7 +76,7 @@ def source_of_shards(
     batch_rows = batch_size * shards.rows_per_item
     corpus = Corpus(key=key, shards=shards.count, item_rows=shards.rows_per_item)
     if shards.endless:  # without a run, they take turns, so a checkpoint has read an even part of each
-        corpus = corpus._replace(
+        corpus = corpus.replace(
             shard_rows=min(math.ceil(job_batches / shards.count) * batch_rows, MAX_SHARD_ROWS),
             skipped_rows=math.ceil(trained_batches / shards.count) * batch_rows,
         )
@@ -95,7 +95,7 @@ def source_of_shards(
     # Each worker reads a shard of its own, so that positions do not depend on the number of workers.
     readers = max(1, min(loader.num_workers, max_readers))
     return Source(
-        corpus=corpus._replace(item_rows=batch_rows),
+        corpus=corpus.replace(item_rows=batch_rows),
         open_shard=open_in_worker,
         readers=readers,
         cuts_batches=batch_size > 1,
@@ -169,7 +169,7 @@ def source_of_files(loader: Any, files: int, *, learners: int, resumes: bool) ->
     if reads_rows(loader):
         return Source(corpus=corpus, open_shard=open_shard, items_per_batch=batch_size)
     return Source(
-        corpus=corpus._replace(item_rows=batch_size), open_shard=open_shard, cuts_batches=shards > 1 and batch_size > 1
+        corpus=corpus.replace(item_rows=batch_size), open_shard=open_shard, cuts_batches=shards > 1 and batch_size > 1
     )
 
 

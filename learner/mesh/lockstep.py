@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import astuple
 from typing import Any, TypeVar
 
+import msgspec
 from torch import distributed
 
 from ...common.errors import DilocoError, PeerLost, SettingError
@@ -306,7 +307,7 @@ class OtherRankLockstep(MeshLockstep):
         self._progress = Progress(*decision["progress"])
         self._main_learner = decision["main_learner"]
         # Repeat what rank 0's mailbox has done, so that all ranks draw the same rows.
-        self._mailbox.work.assign(Orders.from_lists(decision["orders"]))
+        self._mailbox.work.assign(msgspec.convert(decision["orders"], Orders))
         if decision["tokens"] is not None:
             self._mailbox.work.count_step()
         if "calls" in decision:

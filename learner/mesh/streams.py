@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from ...common.errors import PeerLost
+from ...common.net.frames import pack
 from ...common.tensors.flat_vectors import bytes_of, new_vector
 
 SILENT_SECONDS = 120
@@ -45,8 +46,8 @@ class Stream:
         _open.add(self)
 
     def send(self, message: Any) -> None:
-        """Send a value of msgpack's types."""
-        content = msgpack.packb(message)
+        """Send a value of msgpack's types. Records arrive as maps."""
+        content = pack(message)
         self._send(len(content).to_bytes(8, "little") + content)
 
     def receive(self, timeout_seconds: float | None = None) -> Any:

@@ -14,7 +14,12 @@ from torch import Tensor, nn
 
 from ...common.printable import printable
 from ...common.tensors.digests import base_digest
-from ...common.tensors.fragments import QUANTIZATION_STATE, Provenance
+from ...common.tensors.fragments import (
+    MAX_ADAPTER_CONFIG_LENGTH,
+    MAX_MODEL_CONFIG_LENGTH,
+    QUANTIZATION_STATE,
+    Provenance,
+)
 from .hub_cache import cached_revision
 from .shards import gathered
 from .tensors import TensorEntry, is_opaque, is_wrapper, own_paths
@@ -133,7 +138,7 @@ def provenance_of(model: nn.Module, weights_id: str) -> Provenance:
     return Provenance(
         base=name,
         base_revision=str(revision or ""),
-        adapter_config=config if len(config) <= Provenance.MAX_CONFIG_LENGTH else "",
+        adapter_config=config if len(config) <= MAX_ADAPTER_CONFIG_LENGTH else "",
         weights_id=weights_id,
         model_config="" if name else _model_config(model),
     )
@@ -160,7 +165,7 @@ def describe_labels(model: nn.Module, entries: Sequence[TensorEntry]) -> str:
 def _model_config(model: nn.Module) -> str:
     configs: Iterator[Any] = (vars(module).get("config") for module in model.modules())
     text = next((json.dumps(c.to_diff_dict(), default=_to_json) for c in configs if hasattr(c, "to_diff_dict")), "")
-    return text if len(text) <= Provenance.MAX_MODEL_CONFIG_LENGTH else ""
+    return text if len(text) <= MAX_MODEL_CONFIG_LENGTH else ""
 
 
 def _to_json(value: object) -> object:

@@ -10,7 +10,7 @@ from difflib import get_close_matches
 from fnmatch import fnmatchcase
 
 from ...common.errors import SettingError
-from ...common.tensors.fragments import Provenance
+from ...common.tensors.fragments import MAX_SUMMARY_LENGTH
 from .tensors import TensorEntry
 
 Patterns = str | Iterable[str]
@@ -21,7 +21,7 @@ def local_patterns(local: Patterns | None) -> list[str]:
     given = [] if local is None else [local] if isinstance(local, str) or not isinstance(local, Iterable) else [*local]
     if not all(isinstance(each, str) and each.isprintable() for each in given):
         raise SettingError("local must be a list of name patterns, such as ['classifier.*', '*.running_*']")
-    if len(", ".join(given)) > Provenance.MAX_SUMMARY_LENGTH:
+    if len(", ".join(given)) > MAX_SUMMARY_LENGTH:
         raise SettingError("the patterns in local are too long; combine them with * wildcards")
     return sorted(set(given))
 

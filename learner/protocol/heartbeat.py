@@ -15,10 +15,8 @@ from ...common.data.corpus import DataReport
 from ...common.log import get_logger
 from ...common.net.messages import (
     GOODBYE_REASONS,
-    MAX_COUNT,
     MAX_LOSS,
     MAX_LR,
-    MAX_SECONDS,
     METRICS_SECONDS,
     Goodbye,
     LearnerHeartbeat,
@@ -26,6 +24,7 @@ from ...common.net.messages import (
     Stop,
 )
 from ...common.printable import first_names
+from ...common.schema import MAX_COUNT, MAX_SECONDS
 from ..state.counters import Counts
 from ..state.identity import Identity
 from ..state.mailbox import Mailbox, TrainingStatus

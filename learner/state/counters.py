@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 
 from ...common.config import MAX_LAG
 from ...common.errors import SettingError
-from ...common.net.messages import LAST_DELTA, MAX_COUNT, Call, Who
+from ...common.net.messages import LAST_DELTA, Call, Who
+from ...common.schema import MAX_COUNT
 
 
 class Counts(NamedTuple):

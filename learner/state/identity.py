@@ -7,7 +7,7 @@ import random
 import re
 import socket
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
@@ -18,7 +18,8 @@ from ...common.data.job import Job
 from ...common.errors import Malformed, SettingError
 from ...common.hardware import Hardware, local_hardware
 from ...common.net.frames import HEADER_BYTES, decode, encode, pack_layout, unpack_layout
-from ...common.net.messages import MAX_COUNT, Hello, Who
+from ...common.net.messages import Hello, Who
+from ...common.schema import MAX_COUNT
 from ...common.tensors.device import accelerator_id, device_name
 from ...common.tensors.fragments import Layout
 from ..model.tensors import TensorEntry
@@ -78,7 +79,7 @@ class Identity:
             host=self.host,
             pid=self.pid,
             hardware=self.hardware,
-            **asdict(self.layout.provenance),
+            provenance=self.layout.provenance,
             share_model=self.share_model,
             bulk_connected=True,
             steps=job.steps or 0,

@@ -10,9 +10,9 @@ import math
 import threading
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from ...common.data.corpus import Corpus, DataReport, Lease
+from ...common.data.corpus import DataReport, Lease
 from ...common.data.job import Job, round_up, table_size
 from ...common.data.plan import JobState, Quota, SharedJob, whole_micro_batches
 from ...common.data.ranges import joined, size_of
@@ -51,24 +51,8 @@ class Orders(NamedTuple):
             # are fifty times as fast, and a few ordinary steps would then move this learner's schedule to its end for
             # good. A learner that really is slow loses nothing, because heartbeats update it during its steps.
             learners = sum(each.quota is not None for each in heartbeat.assignments)
-            quota = quota._replace(speedup=min(quota.speedup, learners))
+            quota = quota.replace(speedup=min(quota.speedup, learners))
         return cls(job, state, quota, own.lease)
-
-    @classmethod
-    def from_lists(cls, values: Any) -> Orders:
-        """Restore orders that have passed through msgpack."""
-        job, state, quota, lease = values
-        return cls(
-            job and SharedJob(*job), state and JobState(*state), quota and Quota(*quota), lease_from_lists(lease)
-        )
-
-
-def lease_from_lists(values: Any) -> Lease | None:
-    """Restore a lease that has passed through msgpack."""
-    if values is None:
-        return None
-    corpus, ranges, *rest = values
-    return Lease(Corpus(*corpus), ranges, *rest)
 
 
 class Work:
@@ -173,7 +157,7 @@ class Work:
             elif self.report is not None and self.report.drawn:
                 # The report has the draws of all ranks, and they may not exchange another if this step is the last.
                 trained = tuple(joined(sorted([*self.report.trained, *self.report.drawn])))
-                self.report = self.report._replace(trained=trained, drawn=())
+                self.report = self.report.replace(trained=trained, drawn=())
 
     @property
     def step_work(self) -> float:

@@ -14,16 +14,7 @@ from ...common.config import HEARTBEAT_SECONDS, NAME_PATTERN
 from ...common.errors import Malformed, PeerLost, ProtocolMismatch
 from ...common.net.auth_keys import Key
 from ...common.net.frames import Version
-from ...common.net.messages import (
-    MAX_COUNT,
-    PROBE_BYTES,
-    PROTOCOL,
-    Ping,
-    Plane,
-    SyncerHeartbeat,
-    heartbeat_topic,
-    prefix,
-)
+from ...common.net.messages import PROBE_BYTES, PROTOCOL, Ping, Plane, SyncerHeartbeat, heartbeat_topic, prefix
 from ...common.net.sockets import (
     CONTROL_MESSAGES,
     Address,
@@ -34,6 +25,7 @@ from ...common.net.sockets import (
     route_problem_of,
 )
 from ...common.redaction import KeySource
+from ...common.schema import MAX_COUNT
 from .bandwidth import BandwidthTest, Rate
 
 INTERVAL_SECONDS = 0.1

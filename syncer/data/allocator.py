@@ -23,6 +23,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from msgspec.structs import astuple
+
 from ...common.config import HEARTBEAT_SECONDS, MAX_DATASET_SIZE
 from ...common.data.corpus import LEASED_RANGES, MAX_POSITION, MAX_READERS, Corpus, Lease, ReadCounts
 from ...common.data.ranges import Range, covered_starts, joined, size_of, split, without, without_sorted
@@ -400,12 +402,12 @@ class Allocator:
     def to_json(self) -> dict[str, Any]:
         # The leases of shards are not kept, because the readers' cursors tell the next syncer where they are.
         leases = [[*who, each.ranges] for who, (each,) in self.learners.items()] if self.corpus.is_table else []
-        return {"corpus": self.corpus, "unread": self.unread, "counts": self.counts, "leases": leases}
+        return {"corpus": astuple(self.corpus), "unread": self.unread, "counts": astuple(self.counts), "leases": leases}
 
     @classmethod
     def from_json(cls, state: Mapping[str, Any]) -> Allocator:
         corpus = Corpus(*state["corpus"])
-        allocator = cls(corpus._replace(probes=tuple(corpus.probes)))
+        allocator = cls(corpus.replace(probes=tuple(corpus.probes)))
         allocator.unread = joined(state["unread"])
         allocator.counts = ReadCounts(*state["counts"])
         for name, incarnation, ranges in state["leases"]:

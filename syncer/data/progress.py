@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from typing import Any, NamedTuple
 
+from msgspec.structs import astuple
+
 from ...common.config import MAX_DATASET_SIZE, Compensation
 from ...common.data.job import round_up
 from ...common.data.plan import SHORT_JOB_STEPS, JobState, SharedJob
@@ -120,7 +122,7 @@ class JobProgress:
     def resize(self, factor: Fraction) -> None:
         """Lengthen or shorten the job, because the run was resumed with `factor` times as many global steps."""
         old = self.job
-        self.job = old._replace(
+        self.job = old.replace(
             epochs=old.epochs * math.ceil(old.total * factor) / old.total,
             steps=math.ceil(old.steps * factor),
             start_fraction=min(1.0, old.start_fraction / factor),
@@ -130,7 +132,7 @@ class JobProgress:
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "job": self.job,
+            "job": astuple(self.job),
             "done": self.done,
             "remaining": self.remaining,
             "passes": self.passes,

@@ -6,7 +6,7 @@ No learner can replace the model. One with a different layout is refused, and an
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import fields, replace
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
@@ -17,7 +17,7 @@ from ...common.net.frames import most_learners, unpack_layout
 from ...common.net.messages import Hello, LearnerHeartbeat, Who
 from ...common.printable import first_names
 from ...common.tensors.fragmentation import balanced_plan, default_fragments
-from ...common.tensors.fragments import Layout, Plan, Provenance
+from ...common.tensors.fragments import Layout, Plan
 from ..model.global_model import GlobalModel
 from ..rounds.membership import HASH_SITE, Member, Membership, Process
 from ..rounds.rounds import Rounds
@@ -37,7 +37,7 @@ def layout_of(hello: Hello) -> Layout:
         raise Malformed("layout", "the fingerprint does not match the layout")
     if any(spec.digest is None for spec in layout.base):
         raise Malformed("layout", "a base tensor has no digest")
-    return replace(layout, provenance=Provenance(**{f.name: getattr(hello, f.name) for f in fields(Provenance)}))
+    return replace(layout, provenance=hello.provenance)
 
 
 @lru_cache(maxsize=2)
@@ -157,9 +157,10 @@ class Admission:
         if self._config.max_time and clock.round_id:
             return  # the run's own checkpoints follow the time limit, so they can be far ahead of its steps
         # Measured against an extended length, the run would seem to be behind its own checkpoints.
-        if hello.start_fraction > (clock.t + 1) / clock.initial_steps + AHEAD_FRACTION:
+        fraction = hello.provenance.start_fraction
+        if fraction > (clock.t + 1) / clock.initial_steps + AHEAD_FRACTION:
             message = (
-                f"{hello.name} has a checkpoint at {hello.start_fraction:.0%} of the job, but got the weights of the "
+                f"{hello.name} has a checkpoint at {fraction:.0%} of the job, but got the weights of the "
                 f"run, which was at {clock.t / clock.settings.steps:.0%}; to continue from that checkpoint, start a "
                 "new run whose first learner resumes from it"
             )
@@ -212,7 +213,7 @@ def adapter_difference(task: TaskSettings | None, hello: Hello) -> str:
     """Return why a learner's adapter does not fit a --model run, or ''. As version 0, it would lock others out."""
     if task is None or not task.model or hello.role == "observer":
         return ""
-    adapter = Provenance(adapter_config=hello.adapter_config).adapter
+    adapter = hello.provenance.adapter
     if (adapter.get("r", 0), adapter.get("lora_alpha", 0)) == (task.lora, task.resolved_lora_alpha):
         return ""
     if not task.lora:
@@ -225,12 +226,13 @@ def model_difference(layout: Layout, hello: Hello) -> str:
     if hello.fingerprint != layout.fingerprint:
         return _layout_difference(layout, layout_of(hello))
     labels = layout.provenance.labels
-    if labels and hello.labels and labels != hello.labels:
+    own_labels = hello.provenance.labels
+    if labels and own_labels and labels != own_labels:
         return (
-            f"your classifier's labels ({hello.labels}) differ from the run's ({labels}), so merging would mix up the "
+            f"your classifier's labels ({own_labels}) differ from the run's ({labels}), so merging would mix up the "
             f"classes; use the same id2label at all sites, or {_keep_local(layout.trainable[-1].name)}"
         )
-    ours, theirs = layout.provenance.adapter, Provenance(adapter_config=hello.adapter_config).adapter
+    ours, theirs = layout.provenance.adapter, hello.provenance.adapter
     for option in ("lora_alpha", "use_rslora", "alpha_pattern"):  # they scale the adapter, but change no shape
         if ours and theirs and (ours.get(option) or None) != (theirs.get(option) or None):
             return f"your adapter differs from the run's; use {option}={ours.get(option)}, not {theirs.get(option)}"

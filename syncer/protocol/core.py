@@ -22,7 +22,6 @@ from ...common.data.plan import describe_steps
 from ...common.errors import Diverged, Malformed, MergeFailed
 from ...common.model_warnings import MODEL_WARNINGS
 from ...common.net.messages import (
-    MAX_COUNT,
     MAX_METRIC_NAMES,
     WARNING_NOTICES,
     Delta,
@@ -41,6 +40,7 @@ from ...common.net.messages import (
 )
 from ...common.printable import first_names
 from ...common.run.evaluation import Evaluation
+from ...common.schema import MAX_COUNT
 from ..model.global_model import MergeResult
 from ..rejections import describe_rejection, sender_from_topic
 from ..rounds.interval import IntervalController
@@ -302,7 +302,7 @@ class SyncerCore:
         provenance = self.store.model.plan.layout.provenance
         start_fraction = provenance.start_fraction
         if job is not None and self.settings.shares_job:
-            job = job._replace(start_fraction=start_fraction, start_delay=provenance.start_delay)
+            job = job.replace(start_fraction=start_fraction, start_delay=provenance.start_delay)
             self.rounds.share_job(self.steps, count, job, site=site_of(hellos[0]))
             message = job.describe(count, compensation)
         else:

@@ -18,6 +18,7 @@ from ...common.net.messages import (
     Identified,
     Message,
     Notice,
+    NoticeKind,
     Plane,
     SyncerHeartbeat,
     Upload,
@@ -160,7 +161,7 @@ class Leader:
         self.actions.warn(kind, **fields, message=message)
         self.status.on_warning(kind, message)
 
-    def notify(self, who: Who, kind: str, message: str) -> None:
+    def notify(self, who: Who, kind: NoticeKind, message: str) -> None:
         """Send a warning or an instruction to one learner."""
         self.actions.send(Notice(**self.address(who), kind=kind, message=printable(message)[:1000]))
 

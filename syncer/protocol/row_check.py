@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from msgspec.structs import astuple
+
 from ...common.config import FIRST_LEARNER
 from ...common.net.messages import RowSample, Who
 from ..rounds.membership import Member, Membership
@@ -69,7 +71,10 @@ class RowCheck:
         return Difference(message, refused if is_certain else [])
 
     def to_json(self) -> list[Any]:
-        return [self._reference, self._holders[:1]]  # the others repeat their samples to the next syncer
+        return [
+            self._reference and astuple(self._reference),
+            self._holders[:1],
+        ]  # the others repeat their samples to the next syncer
 
     def load_json(self, saved: list[Any]) -> None:
         reference, holders = saved

@@ -106,7 +106,7 @@ class Candidates:
         offers = {name: each for name, each in self._offers.items() if now - each[1] < SILENCE_SECONDS}
         self._offers = offers
         if hello.name in offers or len(offers) < MAX_WAITING:
-            offers[hello.name] = hello.start_fraction, now
+            offers[hello.name] = hello.provenance.start_fraction, now
 
     def offer(self, hello: Hello, now: float) -> bool:
         """Record that a learner offers its weights, and return whether it is chosen. The earliest wins a tie."""
@@ -189,7 +189,7 @@ class Seeding:
 
     def _complete_init(self, hello: Hello) -> Path | None:
         """Return --init if it makes an upload unnecessary. A saved adapter does not: it lacks the frozen tensors."""
-        return None if hello.adapter_config else self._config.init
+        return None if hello.provenance.adapter_config else self._config.init
 
     def reply(self, hello: Hello, now: float) -> Reply:
         """Answer a join request, asking for the initial model if no other learner is uploading it. Raises Malformed."""
@@ -198,8 +198,8 @@ class Seeding:
         if hello.role == "observer" or not hello.bulk_connected:
             return Reply("wait", "the run has no version 0 yet")
         if self._config.init is not None:  # its weights replace those of any checkpoint
-            hello = replace(hello, start_fraction=0.0, start_delay=0.0)
-        if hello.share_model and hello.start_fraction == 1:
+            hello = replace(hello, provenance=replace(hello.provenance, start_fraction=0.0, start_delay=0.0))
+        if hello.share_model and hello.provenance.start_fraction == 1:
             return Reply("refused", FINISHED_CHECKPOINT)
         self._candidates.note_arrival(hello.name, now)
         if self._awaits_all:

@@ -13,12 +13,15 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
 
+from msgspec.structs import astuple
+
 from ...common.config import HEARTBEAT_SECONDS, Compensation
 from ...common.data.corpus import MAX_READERS, Assignment, Corpus, DataReport, Lease, ReadCounts
 from ...common.data.job import table_size
 from ...common.data.plan import Quota, SharedJob
 from ...common.data.ranges import Range
-from ...common.net.messages import MAX_COUNT, Who
+from ...common.net.messages import Who
+from ...common.schema import MAX_COUNT
 from ..data.allocator import Allocator, Demand
 from ..data.progress import JobProgress, Pace
 from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
@@ -139,7 +142,7 @@ class Division:
             if worker.is_suspended and worker.corpus is not None and worker.corpus.key in self.allocators:
                 leases[who] = Lease(self.allocators[worker.corpus.key].corpus, ranges=(), is_suspended=True)
             if worker.counts.rows and who in leases:  # it has compared them, and they would double the heartbeat
-                leases[who] = leases[who]._replace(corpus=leases[who].corpus._replace(probes=()))
+                leases[who] = leases[who].replace(corpus=leases[who].corpus.replace(probes=()))
         assigned = (Assignment(*who, worker.quota, leases.get(who)) for who, worker in self._workers.items())
         return tuple(each for each in assigned if each.quota or each.lease)
 
@@ -181,7 +184,7 @@ class Division:
                 continue
             worker.report = report
             trained[worker.corpus.key] += report.trained
-            added = ReadCounts(*(max(0, new - old) for new, old in zip(report.counts, worker.counts, strict=True)))
+            added = report.counts.since(worker.counts)
             worker.counts = ReadCounts.total(worker.counts, added)
             allocator.counts = ReadCounts.total(allocator.counts, added)
 
@@ -343,7 +346,10 @@ class Division:
             "initial_learners": self._initial_learners,
             "site": self._site,
             "allocators": [allocator.to_json() for allocator in self.allocators.values()],
-            "workers": [[*who, each.counted_steps, each.counts, each.quota] for who, each in self._workers.items()],
+            "workers": [
+                [*who, each.counted_steps, astuple(each.counts), each.quota and astuple(each.quota)]
+                for who, each in self._workers.items()
+            ],
         }
 
     def load_json(self, state: Mapping[str, Any], compensation: Compensation, now: float) -> None:

@@ -20,9 +20,10 @@ from typing import Any, Literal, NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from ...common.hardware import Hardware
-from ...common.net.messages import MAX_COUNT, Delta, LearnerHeartbeat, Who
+from ...common.net.messages import Delta, LearnerHeartbeat, Who
 from ...common.numerics import weighted_quantile
 from ...common.run.metrics import FORGOTTEN
+from ...common.schema import MAX_COUNT
 from .estimates import StepRate, Uplink
 
 SUMMED = (

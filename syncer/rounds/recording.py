@@ -11,9 +11,13 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
+import msgspec
+
 from ...common.config import RunSettings
-from ...common.net.messages import CHECKS, LearnerHeartbeat
+from ...common.data.plan import SharedJob
+from ...common.net.messages import LearnerHeartbeat
 from ...common.run.tape import Row, TapeWriter
+from ...common.schema import Record
 from .membership import Member
 from .types import COVERED, Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost
 
@@ -105,13 +109,15 @@ def to_row(value: Any) -> Any:
     """Convert an argument or a result to JSON."""
     match value:
         case LearnerHeartbeat():
-            return {name: getattr(value, name) for name in HEARTBEAT_FIELDS}
+            return {name: to_row(getattr(value, name)) for name in HEARTBEAT_FIELDS}
         case Contribution():
             return {name: getattr(value, name) for name in ("who", *COVERED)}
         case Member():
             return list(value.who)
         case Called() | ClosedRound() | Abandoned() | Lost() | Drained():
             return _decision_row(value)
+        case Record():
+            return msgspec.to_builtins(value)
         case list():
             return [to_row(each) for each in value]
     return value
@@ -138,8 +144,9 @@ def arguments_of(row: Row) -> dict[str, Any]:
     if "who" in row:
         arguments["who"] = tuple(row["who"])
     if "heartbeat" in row:
-        data = CHECKS[LearnerHeartbeat]["data"](row["heartbeat"]["data"])
-        arguments["heartbeat"] = LearnerHeartbeat(run="run", **row["heartbeat"] | {"data": data})
+        arguments["heartbeat"] = msgspec.convert(row["heartbeat"] | {"run": "run"}, LearnerHeartbeat)
+    if "job" in row:
+        arguments["job"] = msgspec.convert(row["job"], SharedJob)
     if "delta" in row:
         arguments["delta"] = Contribution(**row["delta"] | {"who": tuple(row["delta"]["who"])})
     return arguments

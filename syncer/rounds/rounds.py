@@ -249,13 +249,12 @@ class Rounds:
         self.clock.set_length(steps, start_fraction)
 
     @recorded
-    def share_job(self, steps: int, initial_learners: int, job: Sequence[Any], *, site: str = SHARED_SITE) -> None:
-        """Start a run of `steps` global steps whose learners share a job, which has the fields of a `SharedJob`."""
-        shared = SharedJob(*job)
-        self.clock.set_length(steps, shared.start_fraction)
+    def share_job(self, steps: int, initial_learners: int, job: SharedJob, *, site: str = SHARED_SITE) -> None:
+        """Start a run of `steps` global steps whose learners share `job`."""
+        self.clock.set_length(steps, job.start_fraction)
         start = Fraction(self.clock.t, steps)
-        self.division.share_job(shared, initial_learners, self.settings.compensation, start, site)
-        self.clock.pacing.start_counting(initial_learners, shared.epochs / steps)
+        self.division.share_job(job, initial_learners, self.settings.compensation, start, site)
+        self.clock.pacing.start_counting(initial_learners, job.epochs / steps)
 
     @recorded
     def continue_streams(self, state: dict[str, Any]) -> None:

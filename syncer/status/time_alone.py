@@ -11,6 +11,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from msgspec.structs import astuple
+
 from ...common.hardware import Hardware
 from ...common.net.messages import Who
 from ..rounds.membership import SHARED_SITE, STEP_SECONDS_FLOOR
@@ -111,7 +113,10 @@ class TimeAlone:
         }
 
     def to_json(self) -> list[Any]:
-        return [self._has_several_datasets, [[who[1], *speed] for who, speed in self._speeds.items()]]
+        return [
+            self._has_several_datasets,
+            [[who[1], *speed[:-1], astuple(speed.hardware)] for who, speed in self._speeds.items()],
+        ]
 
     def load_json(self, state: list[Any]) -> None:
         self._has_several_datasets, rows = state

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from ...common.errors import Malformed, SettingError
 from ...common.files import replacing
+from ...common.schema import parse
 from ...common.tensors.base_metadata import PROVENANCE_KEYS, base_metadata
 from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, new_vector, rows_of, views
@@ -27,7 +28,6 @@ from ...common.tensors.fragments import (
     Provenance,
     TensorSpec,
     strip_wrappers,
-    tensor_from_wire,
 )
 from ...common.tensors.static_tensor_format import static_tensors
 from ...common.tensors.tensor_chunks import tensor_chunks
@@ -84,7 +84,7 @@ def read_base(path: Path) -> Layout:
     try:
         with safe_open(path, framework="pt") as file:
             metadata = file.metadata() or {}
-        tensors = tuple(map(tensor_from_wire, json.loads(metadata.get("base_tensors", "[]"))))
+        tensors = tuple(parse(row, TensorSpec, "layout") for row in json.loads(metadata.get("base_tensors", "[]")))
     except (OSError, SafetensorError, Malformed, ValueError, TypeError) as error:
         raise SettingError(f"cannot read {path}: {error}") from error
     return Layout(tensors, Provenance(**{key: metadata.get(key, "") for key in PROVENANCE_KEYS}))

@@ -24,7 +24,6 @@ from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.net.channels import Channel
 from decoupled_diloco.common.net.frames import decode, encode, split
 from decoupled_diloco.common.net.messages import (
-    CHECKS,
     MESSAGES,
     Call,
     Delta,
@@ -269,7 +268,7 @@ def changes(draw: st.DrawFn) -> tuple[str, Any]:
 
 def altered(message: Message, what: str, how: Any) -> Frames:
     topic, header, *rest = (bytes(frame) for frame in encode(message))
-    rows, names = msgpack.unpackb(header), sorted(CHECKS[type(message)])
+    rows, names = msgpack.unpackb(header), sorted(vars(message).keys() - {"payload"})
     if what in ("field", "fields"):
         rows |= {names[number % len(names)]: value for number, value in ([how] if what == "field" else how)}
     elif what == "more":

@@ -10,7 +10,8 @@ from random import Random
 from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.net.messages import MAX_SECONDS, Delta, Message
+from decoupled_diloco.common.net.messages import Delta, Message
+from decoupled_diloco.common.schema import MAX_SECONDS
 from decoupled_diloco.syncer.rounds.outage import RECONNECT_SECONDS
 from diloco_lab.simulator.failures import Stretch
 from diloco_lab.simulator.learner_lifetimes import StepStream

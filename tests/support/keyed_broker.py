@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import zmq
 from decoupled_diloco.broker.broker import Broker
@@ -165,7 +165,7 @@ def welcome(name: str) -> Welcome:
     return Welcome(name=name, verdict="finished", **ABOUT)
 
 
-def hello(name: str, role: str = "learner", run: str = "run") -> Hello:
+def hello(name: str, role: Literal["learner", "observer"] = "learner", run: str = "run") -> Hello:
     return Hello(run=run, name=name, incarnation=1, role=role, fingerprint="", bulk_connected=True)
 
 

@@ -154,7 +154,7 @@ def malformed(run: str, genuine: Delta, trap: Path) -> Iterator[Frames]:
         {"term": True},
         {"protocol": 2},
         {"run": "other"},
-        {"more": 1},
+        {"more": [1] * 20_000},
         {"incarnation": [1] * 10_000},
         {"tokens_from": {"a": {"b": {"c": {}}}}},
     ]

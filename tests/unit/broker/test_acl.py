@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 import msgpack
 import pytest
@@ -29,7 +29,7 @@ HEARD: dict[str, set[str]] = {
 }
 
 
-def hello(role: str) -> bytes:
+def hello(role: Literal["learner", "observer"]) -> bytes:
     """The header of a Hello."""
     return bytes(encode(Hello(run="run", name="bob", incarnation=1, role=role, fingerprint="", bulk_connected=True))[1])
 

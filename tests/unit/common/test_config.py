@@ -53,8 +53,10 @@ def test_settings_come_through_the_wire_as_they_were_and_nothing_else_does() -> 
     assert TaskSettings.from_map(TaskSettings(width=64).to_map()) == TaskSettings(width=64)
     whole = settings.to_map()
     for wrong in (
-        *({k: v for k, v in whole.items() if k != missing} for missing in whole),
-        whole | {"more": 1},
+        {},
+        whole | {"codec_up": "pickle"},
+        whole | {"gamma": float("nan")},
+        whole | {"gamma": 10**400},
         whole | {"steps": "7"},
         whole | {"steps": True},
         whole | {"steps": 0},
@@ -62,6 +64,10 @@ def test_settings_come_through_the_wire_as_they_were_and_nothing_else_does() -> 
     ):
         with pytest.raises(Malformed, match="settings"):
             RunSettings.from_map(wrong)
+
+
+def test_unknown_settings_are_ignored_and_missing_ones_take_their_defaults() -> None:
+    assert RunSettings.from_map({"steps": 7, "added_later": 1}) == RunSettings(steps=7)
 
 
 def test_a_whole_number_that_arrives_for_a_fraction_is_taken_as_one() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -11,7 +12,15 @@ from facts import assert_mentions
 from hypothesis import given
 from hypothesis import strategies as st
 
-GOOD: list[Any] = ["a", [2, 3], "float32", "trainable", "rda", []]
+GOOD: dict[str, Any] = {
+    "name": "a",
+    "shape": [2, 3],
+    "dtype": "float32",
+    "kind": "trainable",
+    "merge": "rda",
+    "tied": [],
+    "digest": None,
+}
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(-1, 2**64) | st.floats() | st.text(max_size=5) | st.binary(max_size=5),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=3), inner, max_size=3),
@@ -19,14 +28,14 @@ VALUES = st.recursive(
 )
 
 
-@given(place=st.integers(0, 5), value=VALUES)
-def test_whatever_is_in_place_of_a_value_the_layout_is_whole_or_malformed(place: int, value: Any) -> None:
-    row = [*GOOD[:place], value, *GOOD[place + 1 :]]
+@given(place=st.sampled_from(list(GOOD)), value=VALUES)
+def test_whatever_is_in_place_of_a_value_the_layout_is_whole_or_malformed(place: str, value: Any) -> None:
+    row = GOOD | {place: value}
     try:
         layout = Layout.from_wire([row])
     except Malformed:
         return
-    assert layout.to_wire() == [row]
+    assert json.loads(json.dumps(layout.to_wire())) == [row]
     assert len(layout.fingerprint) == 64
 
 
@@ -37,6 +46,6 @@ def test_whatever_is_in_place_of_a_layout_is_malformed(rows: Any) -> None:
 
 
 def test_a_float32_model_that_differs_from_a_bfloat16_one_only_in_that_can_be_converted() -> None:
-    rows = [[*GOOD[:2], dtype, *GOOD[3:]] for dtype in ("bfloat16", "float32")]
+    rows = [GOOD | {"dtype": dtype} for dtype in ("bfloat16", "float32")]
     run, joiner = (Layout.from_wire([row]) for row in rows)
     assert_mentions(run.difference(joiner), "a [2, 3] bfloat16", "a [2, 3] float32", ".to(torch.bfloat16)")

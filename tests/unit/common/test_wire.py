@@ -36,7 +36,6 @@ from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most
 from decoupled_diloco.common.net.messages import (
     FETCH_WINDOW,
     FRAGMENT_KINDS,
-    MAX_COUNT,
     MESSAGES,
     METRIC_NAME,
     NAMED_KINDS,
@@ -44,6 +43,7 @@ from decoupled_diloco.common.net.messages import (
     PROTOCOL,
     Call,
     Chunked,
+    DataOffer,
     Delta,
     Fetch,
     Hello,
@@ -51,11 +51,14 @@ from decoupled_diloco.common.net.messages import (
     Message,
     RowSample,
     SyncerHeartbeat,
+    TimeBudget,
     Update,
     heartbeat_topic,
     prefix,
 )
 from decoupled_diloco.common.net.transfer import Assembly
+from decoupled_diloco.common.schema import MAX_COUNT
+from decoupled_diloco.common.tensors.fragments import Provenance
 from decoupled_diloco.common.tensors.memory_pool import POOLED_BYTES
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -150,8 +153,6 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     ),
     "job_state": st.none() | st.builds(JobState, AMOUNTS, st.floats(1, 1e4), st.floats(1, 3)),
     "assignments": tuples(st.builds(Assignment, NAMES, INCARNATIONS, st.none() | QUOTAS, st.none() | LEASES)),
-    "start_fraction": st.floats(0, 1),
-    "start_delay": st.floats(0, 1),
     "accumulation": st.integers(1, 2**32),
     "batch_size": AMOUNTS,
     "first_losses": COUNTS,
@@ -181,12 +182,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "remaining": st.none() | tuples(FRAGMENTS),
     "fragments": FRAGMENTS,
     "plan_digest": text(64),
-    "base": text(1024),
-    "base_revision": text(64),
-    "adapter_config": text(1024),
-    "model_config": text(64),
-    "local": text(64),
-    "labels": text(64),
+    "provenance": st.builds(Provenance, base=text(1024), adapter_config=text(1024), start_fraction=st.floats(0, 1)),
     "weights_id": text(64),
     "static_dtypes": text(64),
     "static_digest": text(16),
@@ -196,7 +192,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "kind": st.sampled_from(["reset", "work_lost"]),
     "message": text(1000),
     "countdown": COUNTS,
-    "time_budget": st.none() | st.tuples(SECONDS, st.floats(1, 1e9), SECONDS, st.booleans()),
+    "time_budget": st.none() | st.builds(TimeBudget, SECONDS, st.floats(1, 1e9), SECONDS, st.booleans()),
     "upload": COUNTS,
     "occupied": st.booleans(),
     "missing": tuples(FRAGMENTS),
@@ -216,7 +212,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tokens_from": COUNTS,
     "what": st.sampled_from(["update", "keyframe", "data"]),
     "needs_data": st.booleans(),
-    "data_offer": st.none() | st.tuples(st.integers(1, 2**28), st.just("0f" * 32)),
+    "data_offer": st.none() | st.builds(DataOffer, st.integers(1, 2**28), st.just("0f" * 32)),
     "chunks": tuples(st.integers(0, 2**22), FETCH_WINDOW),
     "tokens_to": COUNTS,
     "steps_from": COUNTS,
@@ -381,7 +377,9 @@ HOSTILE: dict[str, list[bytes]] = {
     "a counter of 2^64-1": with_header(tokens_to=2**64 - 1),
     "incarnation 0": with_header(incarnation=0),
     "a missing field": raw_header(msgpack.packb({k: v for k, v in header_of(delta()).items() if k != "codec"})),
-    "an unknown field": with_header(shape=[10**12]),
+    "an unknown field that is too long": with_header(shape=[0] * (MAX_FRAGMENTS + 1)),
+    "an unknown field of bytes": with_header(shape=b"x"),
+    "too many unknown fields": with_header(**{f"field_{number}": 0 for number in range(256)}),
     "an unknown codec": with_header(codec="object"),
     "another protocol": with_header(protocol=PROTOCOL + 1),
     "no protocol": raw_header(msgpack.packb({k: v for k, v in header_of(delta()).items() if k != "protocol"})),
@@ -453,7 +451,7 @@ def test_a_call_inside_a_heartbeat_is_checked_like_any_other() -> None:
         run="run", term=1, state="running", t=1, steps=9, step_seconds=0.1, syncer=1, calls=(call,)
     )
     rows = header_of(heartbeat)
-    for changed in ({"attempt": 0}, {"received": ["A:*"]}, {"more": 1}):
+    for changed in ({"attempt": 0}, {"deferred": ["A:*"]}, {"contributors": [["a", 0]]}):
         with pytest.raises(Malformed):
             decode([heartbeat.topic(), msgpack.packb(rows | {"calls": [rows["calls"][0] | changed]})])
     not_calls: list[Any] = [[1], [None], [[]], {}, "calls"]

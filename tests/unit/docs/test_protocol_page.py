@@ -31,4 +31,4 @@ def test_the_page_has_the_plane_topic_payload_and_fields_of(kind: str) -> None:
     parts = ["RUN", kind, *(["FRAGMENT"] if kind in FRAGMENT_KINDS else []), *(["NAME"] if kind in NAMED_KINDS else [])]
     assert topic == ("`_/heartbeat/RUN/`" if kind == "heartbeat" else f"`{'/'.join(parts)}/`")
     assert (payload != "-") == message.HAS_PAYLOAD
-    assert sorted(FIELDS[kind].split()) == sorted(f.name for f in fields(message) if "check" in f.metadata)
+    assert sorted(FIELDS[kind].split()) == sorted(f.name for f in fields(message) if f.name != "payload")

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import Malformed
+from decoupled_diloco.common.schema import parse
 from decoupled_diloco.common.tensors.digests import CHUNK_ELEMENTS, base_digest
-from decoupled_diloco.common.tensors.fragments import Layout, tensor_from_wire
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.learner.checks.loaded_weights import LoadedWeights
 from decoupled_diloco.learner.model.layout import inventory, layout_of
 from torch import Tensor, nn
@@ -51,11 +52,11 @@ def test_one_bit_distinguishes_tensors_of_one_dtype(dtype: torch.dtype, index: i
 
 
 @pytest.mark.parametrize(
-    "digest", [["a"], ["", "", "", "", 0.0], ["a", "", "", "", float("nan")], ["a", 1, "", "", 0.0]]
+    "digest", [{}, {"exact": ""}, {"exact": "a" * 13}, {"exact": "a", "rms": float("nan")}, {"exact": "a", "bf16": 1}]
 )
-def test_an_invalid_digest_is_malformed(digest: list[Any]) -> None:
-    with pytest.raises(Malformed):
-        tensor_from_wire(["a", [2], "float32", "base", "rda", [], *digest, False])
+def test_an_invalid_digest_is_malformed(digest: dict[str, Any]) -> None:
+    with pytest.raises(Malformed, match="digest"):
+        parse({"name": "a", "shape": [2], "dtype": "float32", "kind": "base", "digest": digest}, TensorSpec, "layout")
 
 
 def layout_with(*frozen: nn.Module) -> Layout:

@@ -61,7 +61,7 @@ def heartbeat(**more: Any) -> SyncerHeartbeat:
     return SyncerHeartbeat(**(rows | more))
 
 
-def notice(kind: str, message: str = "") -> Notice:
+def notice(kind: Any, message: str = "") -> Notice:
     return Notice(run="r", name="me", incarnation=7, term=1, kind=kind, message=message)
 
 
@@ -104,7 +104,7 @@ class Talk:
         )
         self.hear(message, now)
 
-    def welcome(self, now: float, term: int = 1, verdict: str = "welcome") -> None:
+    def welcome(self, now: float, term: int = 1, verdict: Any = "welcome") -> None:
         self.hear(
             Welcome(
                 run="r",

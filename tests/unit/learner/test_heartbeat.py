@@ -13,15 +13,8 @@ import pytest
 import torch
 from decoupled_diloco.common.config import LearnerConfig
 from decoupled_diloco.common.net.frames import decode, encode
-from decoupled_diloco.common.net.messages import (
-    MAX_COUNT,
-    MAX_LOSS,
-    Goodbye,
-    Hello,
-    LearnerHeartbeat,
-    Stop,
-    SyncerHeartbeat,
-)
+from decoupled_diloco.common.net.messages import MAX_LOSS, Goodbye, Hello, LearnerHeartbeat, Stop, SyncerHeartbeat
+from decoupled_diloco.common.schema import MAX_COUNT
 from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.learner.checks.training_checks import LossWatch
 from decoupled_diloco.learner.model.layout import inventory

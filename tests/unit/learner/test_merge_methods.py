@@ -8,7 +8,7 @@ import pytest
 import torch
 from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import Malformed, SettingError
-from decoupled_diloco.common.tensors.fragments import tensor_from_wire
+from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.learner.model.layout import layout_of
 from diloco_lab.experiments.workloads import Captioner, ImageClassification, MixtureOfExperts
 from facts import raises_with
@@ -82,5 +82,5 @@ def test_the_user_may_choose_any_method_that_fits_the_shape() -> None:
     for name, method in (("0.bias", "hidden"), ("0.weight", "experts")):
         with raises_with(SettingError, name, method):
             named(model, merge={name: method})
-    with pytest.raises(Malformed):
-        tensor_from_wire(["bias", [32], "float32", "trainable", "hidden", []])
+    with pytest.raises(Malformed, match="merge"):
+        Layout.from_wire([{"name": "bias", "shape": [32], "dtype": "float32", "merge": "hidden"}])

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.data.corpus import DataReport
 from decoupled_diloco.common.data.job import Job
-from decoupled_diloco.common.net.messages import MAX_COUNT
+from decoupled_diloco.common.schema import MAX_COUNT
 from diloco_lab.simulator.network import VirtualStorage
 from scripted_run import Learner, Run
 

@@ -17,7 +17,7 @@ from decoupled_diloco.common.net.frames import pack_layout, split, unpack_layout
 from decoupled_diloco.common.net.messages import Hello, Seed
 from decoupled_diloco.common.process import limits
 from decoupled_diloco.common.tensors.digests import digest
-from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.common.tensors.fragments import Layout, Provenance, TensorSpec
 from decoupled_diloco.syncer.protocol.admission import Admission, layout_of, most_members, plan_for
 from decoupled_diloco.syncer.protocol.leader import Leader
 from decoupled_diloco.syncer.protocol.seeding import STUCK_SECONDS, Seeding
@@ -69,7 +69,10 @@ def test_a_model_that_this_machine_cannot_hold_is_refused_and_the_next_learner_i
 @pytest.mark.parametrize(("fractions", "chosen"), [((0, 0, 0), "a"), ((0, 0.75, 0.5), "b"), ((0.2, 0, 0.5), "c")])
 def test_the_most_advanced_checkpoint_becomes_version_zero(fractions: tuple[float, ...], chosen: str) -> None:
     joining = Seeding(leader(learners=3), read_model)
-    hellos = [hello(name, layout(100), start_fraction=each) for name, each in zip("abc", fractions, strict=True)]
+    hellos = [
+        hello(name, layout(100), provenance=Provenance(start_fraction=each))
+        for name, each in zip("abc", fractions, strict=True)
+    ]
     assert {each.name for each in 2 * hellos if joining.reply(each, 0.0).verdict == "seed"} == {chosen}
     joining.add_chunk(seed(chosen, b"", 1), 0.0)
     joining.add_chunk(seed(chosen, bytes(4 * plan_for(layout(100), SETTINGS).fragments[0].length)), 0.0)
@@ -79,12 +82,12 @@ def test_the_most_advanced_checkpoint_becomes_version_zero(fractions: tuple[floa
 
 def test_neither_a_missing_nor_a_silent_learner_holds_up_version_zero() -> None:
     joining = Seeding(leader(learners=3), read_model)
-    assert joining.reply(hello("a", layout(100), start_fraction=0.5), 0.0).verdict == "wait"
+    assert joining.reply(hello("a", layout(100), provenance=Provenance(start_fraction=0.5)), 0.0).verdict == "wait"
     assert joining.reply(hello("b", layout(100)), EXPECTED_SECONDS).verdict == "seed"
 
 
 def test_a_finished_checkpoint_is_refused_unless_init_replaces_it() -> None:
-    finished = hello("a", layout(100), start_fraction=1.0)
+    finished = hello("a", layout(100), provenance=Provenance(start_fraction=1.0))
     assert seeding().reply(finished, 0.0).verdict == "refused"
     assert Seeding(leader(init=Path("model.safetensors")), read_model).reply(finished, 0.0).verdict == "seed"
 
@@ -99,7 +102,10 @@ def test_an_extended_run_is_not_behind_its_own_final_checkpoint(reached: int, *,
     syncer = leader()
     joining = Admission(syncer, plan_for(layout(100), SETTINGS), extended)
     joining.gate.is_open = True
-    assert joining.hello(hello("a", layout(100), start_fraction=1.0), 0.0, finished=False).verdict == "welcome"
+    assert (
+        joining.hello(hello("a", layout(100), provenance=Provenance(start_fraction=1.0)), 0.0, finished=False).verdict
+        == "welcome"
+    )
     assert ("checkpoint_ahead" in str(syncer.actions)) == warns
 
 
@@ -231,7 +237,7 @@ def test_a_layout_of_more_tensors_is_malformed(monkeypatch: pytest.MonkeyPatch) 
 
 def test_a_small_message_that_inflates_to_a_vast_layout_is_malformed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "LAYOUT_BYTES", 2 * frames.LAYOUT_STEP_BYTES)
-    rows = [[f"{number}." + "n" * 500, [1], "float32", "trainable", "rda", []] for number in range(100)]
+    rows = [{"name": f"{number}." + "n" * 500, "shape": [1], "dtype": "float32"} for number in range(100)]
     payload = zlib.compress(b"".join(msgpack.packb(row) for row in rows))
     assert len(payload) < 1500
     with pytest.raises(Malformed, match=r"layout.*32768"):

@@ -6,8 +6,18 @@ import json
 from itertools import pairwise
 
 import msgpack
-from decoupled_diloco.common.data.corpus import MAX_POSITION, MAX_SHARD_ROWS, MAX_SHARDS, Corpus, DataReport, ReadCounts
-from decoupled_diloco.common.net.messages import CHECKS, MAX_COUNT, LearnerHeartbeat, SyncerHeartbeat
+from decoupled_diloco.common.data.corpus import (
+    MAX_POSITION,
+    MAX_SHARD_ROWS,
+    MAX_SHARDS,
+    Assignment,
+    Corpus,
+    DataReport,
+    ReadCounts,
+)
+from decoupled_diloco.common.net.frames import pack
+from decoupled_diloco.common.net.messages import LearnerHeartbeat
+from decoupled_diloco.common.schema import MAX_COUNT, parse
 from decoupled_diloco.syncer.rounds.division import Division
 from decoupled_diloco.syncer.rounds.membership import Membership
 from hypothesis import given
@@ -52,8 +62,8 @@ def test_false_reports_leave_an_honest_learner_with_valid_rows(false_reports: li
             members.join(name, 1, 0.0)
             members.heartbeat(heartbeat, 0.0)
             division.update(members, quorum=1, steps_left=100, returning=(), now=0.0)
-        sent = CHECKS[SyncerHeartbeat]["assignments"](msgpack.unpackb(msgpack.packb(division.assignments())))
-        first, second = next(each.lease.ranges for each in sent if each.name == "honest")
+        sent = [parse(msgpack.unpackb(pack(each)), Assignment, "field") for each in division.assignments()]
+        first, second = next(each.lease.ranges for each in sent if each.name == "honest" and each.lease)
         assert first
         assert second
         assert all(before[1] <= after[0] for before, after in pairwise(sorted(first + second)))

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.net.messages import MAX_COUNT, MAX_SECONDS, LearnerHeartbeat
+from decoupled_diloco.common.net.messages import LearnerHeartbeat
+from decoupled_diloco.common.schema import MAX_COUNT, MAX_SECONDS
 from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS, Membership
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import Contribution

@@ -11,7 +11,8 @@ from decoupled_diloco.common.data.job import table_size
 from decoupled_diloco.common.data.plan import SharedJob
 from decoupled_diloco.common.data.ranges import Range, split
 from decoupled_diloco.common.net import frames
-from decoupled_diloco.common.net.messages import MAX_COUNT, SyncerHeartbeat
+from decoupled_diloco.common.net.messages import SyncerHeartbeat
+from decoupled_diloco.common.schema import MAX_COUNT
 from decoupled_diloco.syncer.rounds.division import EXPIRY_STEPS
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from rounds_driver import SIZES, RoundsDriver, Worker, driven

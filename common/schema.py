@@ -1,0 +1,95 @@
+"""The building blocks of messages and stored records. A field's annotation declares its type and its limits.
+
+Records are sent and stored as maps. A reader ignores a field that it does not know, and gives a missing field its
+default, so a release can add an optional field without breaking its peers or their runs (see CONTRIBUTING.md).
+
+Values are validated when they are parsed, and not when a record is constructed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec import Meta
+from typing_extensions import Self
+
+from .config import NAME_PATTERN
+from .errors import Malformed
+
+MAX_COUNT = 2**53
+"""Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
+MAX_SECONDS = 1e12
+
+
+def matching(pattern: str) -> Meta:
+    """Return the constraint that the whole text matches `pattern`. `$` would also accept a final newline."""
+    return Meta(pattern=rf"\A(?:{pattern})\Z")
+
+
+Name = Annotated[str, matching(NAME_PATTERN.pattern)]
+Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
+PositiveCount = Annotated[int, Meta(ge=1, le=MAX_COUNT)]
+# Every float has both bounds, which also exclude NaN and the infinities.
+Amount = Annotated[float, Meta(ge=0, le=MAX_COUNT)]
+Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
+Proportion = Annotated[float, Meta(ge=0, le=1)]
+ShortText = Annotated[str, Meta(max_length=64)]
+Digest = Annotated[str, Meta(max_length=64)]
+DigestPrefix = Annotated[str, Meta(max_length=16)]
+
+
+class Validated:
+    """Base class of everything that `parse` accepts: a `Record`, or a dataclass."""
+
+    __slots__ = ()
+
+    def validate(self) -> None:
+        """Raise ValueError if the fields break a rule that their annotations cannot express."""
+
+
+class Record(msgspec.Struct, Validated, frozen=True):
+    """An immutable group of named fields in a message or a file."""
+
+    def replace(self, **changes: Any) -> Self:
+        """Return a copy with the given fields changed."""
+        return msgspec.structs.replace(self, **changes)
+
+
+Parsed = TypeVar("Parsed", bound=Validated)
+
+
+def parse(fields: object, kind: type[Parsed], reason: str) -> Parsed:
+    """Build a message or record from a peer's untrusted map.
+
+    Args:
+        fields: The result of unpacking msgpack or JSON.
+        kind: The class to build.
+        reason: The `Malformed.reason` of a failure.
+
+    Raises:
+        Malformed: A required field is missing, a value is outside its limits, or a text is not printable.
+    """
+    try:
+        parsed = msgspec.convert(fields, kind)
+        _validate([parsed])
+    except (msgspec.ValidationError, ValueError) as error:
+        raise Malformed(reason, f"{kind.__name__}: {error}"[:200]) from None
+    return parsed
+
+
+def _validate(values: Iterable[Any]) -> None:
+    """Apply the rules that msgspec has no constraint for. Plain maps hold settings, which validate themselves."""
+    for value in values:
+        kind = type(value)
+        if kind is int or kind is float:  # most values, so they skip the slower tests
+            continue
+        if kind is str:
+            if not value.isprintable():
+                raise ValueError(f"the text {value[:40]!r} is not printable")
+        elif kind is tuple:
+            _validate(value)
+        elif isinstance(value, Validated):
+            _validate(msgspec.structs.astuple(value) if isinstance(value, Record) else vars(value).values())
+            value.validate()
