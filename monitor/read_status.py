@@ -6,7 +6,6 @@ import math
 import os
 import socket
 import time
-from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -31,6 +30,7 @@ from ..common.run.metrics import (
 )
 from ..common.units import rounded_time
 from ..syncer.status.advice import advise, lasting_warnings
+from ..syncer.status.estimates import TimeLeft, total_speed, training_loss
 from .alerts import OVER, Alert, advice_alerts, down_alerts, run_alerts
 
 SYNCER_METRICS = (
@@ -55,19 +55,12 @@ SYNCER_METRICS = (
     "alone_tokens",
 )
 """The syncer's metrics that `--json` passes on unchanged."""
-TRAINING = ("running", "draining", "stopping", "finished")
-"""States in which Redis has the run's step and tokens."""
 NOTES = 3
 """Maximum number of problems, such as invalid values in Redis, that `RunStatus.trouble` lists."""
-RATE_SECONDS = 15.0
-"""Window over which the step rate is averaged to estimate the time left."""
 STALE_SECONDS = 10.0
 """Age at which the values in Redis are outdated; a syncer rewrites them each second."""
 HUNG_SECONDS = 60.0
 """A running syncer counts as hung if its main loop has not completed an iteration for this long."""
-RECENT_SHARE = 0.95
-"""When no learner is live, the displayed training loss averages only recent losses: those reported at a step of at
-least this fraction of the newest loss's step."""
 
 STALE = "these values are {} old: the syncer is down or still recovering, cannot reach this Redis, or has no --redis"
 HUNG = "these values are {} old: the syncer's process is alive, but hung; check its machine, and restart it"
@@ -193,12 +186,8 @@ class RunStatus:
 
     @property
     def training_loss(self) -> float | None:
-        """Mean loss of the live learners, or else of the last ones to report; None for a run with evaluations."""
-        live = [row for row in self.learners if row.state in ("live", "stalled")]
-        newest = max((row.loss_step or 0 for row in self.learners), default=0)
-        recent = [row for row in self.learners if (row.loss_step or 0) >= RECENT_SHARE * newest]
-        losses = [row.loss for row in live or recent if row.loss is not None]
-        return sum(losses) / len(losses) if losses and not self.evaluations else None
+        """The learners' mean training loss; None for a run with evaluations."""
+        return None if self.evaluations else training_loss(self.learners)
 
     def results(self) -> dict[str, Any]:
         """Return the output of `diloco up --json`, as docs/reference/glossary.md defines it."""
@@ -260,30 +249,6 @@ def validation(evaluations: Sequence[Mapping[str, Any]]) -> tuple[float | None, 
     return first, later[-1]["val_loss"] if later else first
 
 
-def tokens_per_second(learner: LearnerMetrics, run: RunMetrics) -> float | None:
-    """Return a learner's current speed, or its average speed once the run is over. None if it is not training."""
-    if run.is_over:
-        seconds = learner.inner_seconds
-    elif learner.state == "live" and not learner.idle:
-        seconds = (learner.step_seconds or 0) * (learner.local_steps or 0)
-    else:
-        return None
-    return (learner.tokens_reported or 0) / seconds if seconds else None
-
-
-def _total_speed(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> float | None:
-    """Return the sum of the learners' tokens per second, or the run's average once it is over.
-
-    The growth of the token count between two readings is no substitute: it jumps with each slow step and after an
-    outage, and includes learners that have left since.
-    """
-    if run.state not in TRAINING:
-        return None
-    if run.is_over:
-        return _share(run.tokens_reported or 0, run.seconds or 0)
-    return sum(tokens_per_second(row, run) or 0 for row in learners) or None
-
-
 def _sum(learners: Iterable[LearnerMetrics], name: str) -> float:
     return sum(getattr(row, name) or 0 for row in learners)
 
@@ -311,8 +276,7 @@ class RunSource:
         self._evaluations: list[dict[str, Any]] = []
         self._tail = LineTail(folder.evaluations_file) if folder else None
         self._last = RunStatus(metrics=RunMetrics(run=run, state="starting"))
-        self._seen: deque[tuple[float, int]] = deque()
-        """The (monotonic time, global step) of recent readings, from which the time left is estimated."""
+        self._time_left = TimeLeft()
         self._stored: Mapping[str, Any] = {}
         """The last reading in which Redis had the run."""
         self._updated_at: float | None = None
@@ -390,16 +354,13 @@ class RunSource:
             metrics = replace(metrics, state="unknown")
         if not stored["run"] and not (self.folder and self.folder.is_up()):
             notes = [NOT_IN_REDIS.format(self.run), *notes]
-        seconds_left = self._seconds_left(metrics)
-        if seconds_left is not None and metrics.max_time_seconds:
-            seconds_left = min(seconds_left, max(0.0, metrics.max_time_seconds - (metrics.time_used_seconds or 0)))
         return RunStatus(
             metrics=metrics,
             learners=learners,
             logged=newest_logged(learners),
             silent_seconds=silent_seconds,
-            tokens_per_second=_total_speed(metrics, learners),
-            seconds_left=seconds_left,
+            tokens_per_second=total_speed(metrics, learners),
+            seconds_left=self._time_left.update(metrics),
             trouble="; ".join([*notes[:NOTES], *([f"and {len(notes) - NOTES} more"] if len(notes) > NOTES else [])]),
             **{**local, "processes": {name: pid for name, pid in pids.items() if _exists(pid)}},
         )
@@ -414,28 +375,6 @@ class RunSource:
         self._updated_at = updated_at
         self._read_at = now
         return now - updated_at - self._clock_offset
-
-    def _seconds_left(self, metrics: RunMetrics) -> float | None:
-        """Return the time left at the pace of the last RATE_SECONDS, or from the step times at the first reading."""
-        if metrics.state not in TRAINING:  # even a resumed run is at step 0, and the jump would distort the pace
-            return None
-        now = time.monotonic()
-        t = metrics.step or 0
-        self._seen.append((now, t))
-        while len(self._seen) > 2 and now - self._seen[0][0] > RATE_SECONDS:
-            self._seen.popleft()
-        began, t_then = self._seen[0]
-        seconds = now - began
-        steps_left = (metrics.steps_total or 0) - t
-        if t <= t_then:
-            if metrics.typical_step_seconds and metrics.state == "running":
-                seconds_left = steps_left / (metrics.steps_per_second or 1 / metrics.typical_step_seconds)
-                return None if metrics.blocked else seconds_left
-            t_then = 0
-            seconds = metrics.seconds or 0.0
-        if t <= t_then or not seconds:
-            return None
-        return steps_left * seconds / (t - t_then)
 
 
 def read_summary(folder: RunFolder) -> RunStatus:

@@ -19,9 +19,10 @@ from ...common.run.history import MAX_LOSSES, SAMPLED, Record
 from ...common.run.metrics import LearnerMetrics, RunMetrics
 from ...common.version import __version__
 from ...syncer.status.advice import main_cause_of_loss
+from ...syncer.status.estimates import tokens_per_second
 from ..alerts import OVER, Alert, exit_alerts
 from ..history import History, finite
-from ..read_status import RunSource, RunStatus, loss_unit, tokens_per_second
+from ..read_status import RunSource, RunStatus, loss_unit
 from ..verdict import Verdict, judge
 from ..worth import describe_worth
 
