@@ -15,8 +15,9 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-import redis
 from typing_extensions import Self
+
+import redis
 
 from ..common.errors import DilocoError, SettingError
 from ..common.process import signals

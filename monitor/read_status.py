@@ -14,6 +14,7 @@ from typing import Any
 from ..common.config import check_name
 from ..common.errors import DilocoError, SettingError
 from ..common.files import LineTail
+from ..common.model_warnings import MODEL_WARNINGS
 from ..common.printable import printable
 from ..common.registry.client import connect
 from ..common.registry.registry import list_runs, read_status
@@ -334,11 +335,11 @@ class RunSource:
 
     def _from_redis(self, stored: Mapping[str, Any], local: Mapping[str, Any]) -> RunStatus:
         notes = stored["notes"]
-        metrics = RunMetrics.read({"state": "starting", "step": 0, "steps_total": 0, **stored["run"], "run": self.run})
-        learners = [
-            LearnerMetrics.read({**row, "name": name, "local_steps": row.get("local_step")})
-            for name, row in sorted(stored["learners"].items())
-        ]
+        # The other warnings are derived from the metrics, as they are for a summary.
+        warnings = {kind: stored["warnings"].get(kind) for kind in MODEL_WARNINGS}
+        defaults = {"state": "starting", "step": 0, "steps_total": 0}
+        metrics = RunMetrics.read({**defaults, **stored["run"], "run": self.run, "warnings": warnings})
+        learners = [LearnerMetrics.read({**row, "name": name}) for name, row in sorted(stored["learners"].items())]
         here = [row for row in learners if row.host == socket.gethostname() and row.state != "left"]
         pids = {row.name: row.pid for row in here} | local.get("processes", {})
         age = self._age(stored["run"].get("updated_at"))

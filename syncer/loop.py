@@ -35,6 +35,7 @@ from ..common.process.limits import usable_cores
 from ..common.registry.client import redis_advice
 from ..common.run.evaluation import from_evaluator
 from ..common.run.folder import RunFolder, parse_evaluations
+from ..common.run.metrics import LoggedValue
 from ..common.tensors.kernels import load_kernels
 from .data_server import DataServer
 from .final_results import ResultWriter, describe_finished_run, summarize, warn_outliers
@@ -122,6 +123,7 @@ class Syncer:
         self._log_reader: LogReader
         self._error: DilocoError | None = None
         self._evaluations = LineTail(RunFolder(config.directory.parent).evaluations_file)
+        self._evaluator_loss: LoggedValue | None = None
 
     def run(self) -> None:
         """Serve the run until it finishes or a stop is requested.
@@ -504,11 +506,13 @@ class Syncer:
         with self.telemetry.guard.optional("status"):
             saved_at = self.writer.saved_at and round(self.writer.saved_at, 3)
             run = replace(status.run, leader=process_name(), saved_at=saved_at, save_error=self.writer.last_error)
-            self.telemetry.publish_status(status._replace(run=run), self.config.directory.parent)
+            validation_loss = self._evaluator_loss or leader.status.logged.evaluation_loss()
+            self.telemetry.publish_status(status._replace(run=run), self.config.directory.parent, validation_loss)
 
     def _take_evaluations(self, core: SyncerCore) -> None:
         """Pass the best and the newest of the evaluator's unread results to the core. A restart rereads them all."""
         if new := from_evaluator(parse_evaluations(self._evaluations.read())):
+            self._evaluator_loss = LoggedValue(step=new[-1].step, value=new[-1].loss)
             for evaluation in dict.fromkeys([min(new, key=lambda each: each.loss), new[-1]]):
                 core.evaluated(evaluation)
 

@@ -235,11 +235,12 @@ def _commands(keys: RedisKeys) -> list[tuple[object, ...]]:
     """Return a sample of each Redis command that the syncer uses, for checking permissions."""
     learner = keys.learner("a")
     fragment = keys.fragment(0)
+    hashes = (keys.run, keys.warnings, keys.metrics, learner, keys.learner_metrics("a"), fragment)
     return [
         ("GET", keys.term),
         ("SETNX", keys.term, 0),
         ("SET", keys.term, 0),
-        *(("HSET", key, "state", "") for key in (keys.run, learner, fragment)),
+        *(("HSET", key, "state", "") for key in hashes),
         ("HGETALL", fragment),
         *(("ZADD", key, 0, "a") for key in (keys.learners, keys.fragments, keys.history)),
         ("ZCOUNT", keys.history, 0, 0),

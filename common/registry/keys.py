@@ -16,7 +16,11 @@ class RedisKeys:
         self.all = self._prefix + "*"
         """Glob pattern that matches all of the run's Redis keys."""
         self.run = self._prefix + "run"
-        """HASH: the run's state and totals."""
+        """HASH: an overview of the run, for people."""
+        self.warnings = self._prefix + "warnings"
+        """HASH: the message of each current warning."""
+        self.metrics = self._prefix + "metrics"
+        """HASH: all of the run's metrics, for programs."""
         self.learners = self._prefix + "learners"
         """ZSET: learner -> last seen, in unix seconds by the syncer's clock."""
         self.fragments = self._prefix + "fragments"
@@ -29,8 +33,16 @@ class RedisKeys:
         """STRING: the term of the syncer that serves the run, a number that rises with each start or takeover."""
 
     def learner(self, name: str) -> str:
-        """Return the key of the HASH with a learner's status."""
+        """Return the key of the HASH with an overview of a learner, for people."""
         return f"{self._prefix}learner:{check_name('learner', name)}"
+
+    def learner_metrics(self, name: str) -> str:
+        """Return the key of the HASH with all of a learner's metrics, for programs."""
+        return f"{self.metrics}:{check_name('learner', name)}"
+
+    def is_replaced(self, key: str) -> bool:
+        """Return whether each write replaces this hash, because leftover fields would mislead or break its order."""
+        return key in (self.run, self.warnings) or key.startswith(f"{self._prefix}learner:")
 
     def fragment(self, fragment: int) -> str:
         """Return the key of the HASH with a fragment's status."""

@@ -65,12 +65,23 @@ class Registry:
         return self._writer is None or (self._writer.connected and self._writer.is_alive())
 
     def publish_run(self, **fields: Value) -> None:
-        """Update these fields of the run's hash, and keep the others. None and non-finite numbers become empty."""
-        self._put(self._keys.run, fields)
+        """Update these metrics of the run, and keep the others. None and non-finite numbers become empty."""
+        self._put(self._keys.metrics, fields)
 
     def publish_learner(self, name: str, last_seen_unix: float, **fields: Value) -> None:
-        self._put(self._keys.learner(name), fields)
+        self._put(self._keys.learner_metrics(name), fields)
         self._put(self._keys.learners, {name: last_seen_unix})
+
+    def publish_run_overview(self, overview: Mapping[str, str], warnings: Mapping[str, str]) -> None:
+        """Replace the run's overview and its warnings, in the same write."""
+        with self._lock:
+            self._values[self._keys.run] = dict(overview)
+            self._values[self._keys.warnings] = {kind: _text(message) for kind, message in warnings.items()}
+
+    def publish_learner_overview(self, name: str, overview: Mapping[str, str]) -> None:
+        """Replace a learner's overview."""
+        with self._lock:
+            self._values[self._keys.learner(name)] = dict(overview)
 
     def publish_fragment(self, fragment: int, *, merged_at: float = 0.0, **fields: Value) -> None:
         """Update a fragment's hash. `merged_at` is the Unix time of its last merge by this syncer, or 0."""
@@ -85,6 +96,7 @@ class Registry:
         """Remove a learner from Redis. A later `publish_learner` adds it again."""
         with self._lock:
             self._values.pop(self._keys.learner(name), None)
+            self._values.pop(self._keys.learner_metrics(name), None)
             self._values[self._keys.learners].pop(name, None)
 
     def event(self, kind: str, /, **fields: Value) -> None:
@@ -112,8 +124,8 @@ class Registry:
             events = tuple(self._events)
             event_count = self._event_count
             history = tuple(self._history)
-        if self._keys.run in values:
-            values[self._keys.run]["updated_at"] = f"{time.time():.3f}"
+        if self._keys.metrics in values:
+            values[self._keys.metrics]["updated_at"] = f"{time.time():.3f}"
         return RegistryContent(values=values, events=events, event_count=event_count, history=history)
 
     def stored_term(self) -> int:
@@ -122,7 +134,7 @@ class Registry:
 
     def stored_step(self) -> int:
         """Return the global step in Redis, or 0 if there is none or Redis does not answer within a second."""
-        return parse_counter(self._read(lambda view: view.read([("hget", self._keys.run, "step")])[0]))
+        return parse_counter(self._read(lambda view: view.read([("hget", self._keys.metrics, "step")])[0]))
 
     def stored_versions(self) -> dict[int, int]:
         """Return the version of each fragment that Redis has, or {} if it does not answer within a second."""
@@ -159,7 +171,7 @@ def read_status(url: str, run: str, events: int = 50) -> dict[str, Any]:
     Returns:
         {"run": {field: value}, "term": int, "learners": {name: {"last_seen": float, field: value}},
         "fragments": {p: {field: value}}, "events": [{"at", "kind", field: value}] (oldest first),
-        "notes": [message]}. Everything is empty for a run that is not in Redis.
+        "warnings": {kind: message}, "notes": [message]}. Everything is empty for a run that is not in Redis.
 
     Raises:
         PeerLost: Redis does not respond.
@@ -168,22 +180,24 @@ def read_status(url: str, run: str, events: int = 50) -> dict[str, Any]:
     keys = RedisKeys(run)
     with connected(url) as client:
         view = _RedisView(client)
-        run_row, term, members, stream = view.read(
+        run_row, warnings, term, members, stream = view.read(
             [
-                ("hgetall", keys.run),
+                ("hgetall", keys.metrics),
+                ("hgetall", keys.warnings),
                 ("get", keys.term),
                 ("zrange", keys.learners, 0, -1, False, True),
                 ("xrevrange", keys.events, "+", "-", events),
             ]
         )
         seen = {name: score for name, score in members or () if view.is_name(keys, name)}
-        learners = view.read([("hgetall", keys.learner(name)) for name in seen])
+        learners = view.read([("hgetall", keys.learner_metrics(name)) for name in seen])
         fragments = view.fragments(keys)
     return {
-        "run": view.values(keys.run, run_row),
+        "run": view.values(keys.metrics, run_row),
+        "warnings": {kind: message[:TEXT_CHARACTERS] for kind, message in (warnings or {}).items()},
         "term": parse_counter(term),
         "learners": {
-            name: view.values(keys.learner(name), row) | {"last_seen": seen[name]}
+            name: view.values(keys.learner_metrics(name), row) | {"last_seen": seen[name]}
             for name, row in zip(seen, learners, strict=True)
         },
         "fragments": {fragment: view.values(keys.fragment(fragment), row) for fragment, row in fragments.items()},
@@ -202,7 +216,7 @@ def read_history(url: str, run: str, after: float) -> list[str]:
 def list_runs(url: str) -> list[str]:
     """Return the sorted names of all runs in Redis. Raises PeerLost or SettingError if it cannot be read."""
     with connected(url) as client:
-        keys = [key.split(":") for key in client.scan_iter(match=f"{PREFIX}*:run", count=1000)]
+        keys = [key.split(":") for key in client.scan_iter(match=f"{PREFIX}*:metrics", count=1000)]
     return sorted(parts[1] for parts in keys if len(parts) == 3)
 
 
@@ -248,7 +262,7 @@ class _RedisView:
 
     def is_name(self, keys: RedisKeys, name: str) -> bool:
         try:
-            keys.learner(name)
+            keys.learner_metrics(name)
         except SettingError:
             self.notes.append(
                 f"in {keys.learners} {name[:40]!r} is not a learner's name and is left out; remove it (ZREM)"

@@ -17,13 +17,12 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any
 
-from redis import WatchError
 from structlog.typing import FilteringBoundLogger
 
+from redis import WatchError
+
 from ..errors import SettingError
-from ..model_warnings import MODEL_WARNINGS
 from ..redaction import redact_url
-from ..run.metrics import WARNING_PREFIX
 from .client import FAILURES, connect, explain, is_wrong_type
 from .keys import RedisKeys
 
@@ -203,14 +202,10 @@ class RegistryWriter(threading.Thread):
             raise WatchError
         inherited = _read_unless_wrong_type(pipe.zrange, keys.learners, 0, -1) if stored < term else None
         pipe.multi()
-        if inherited is not None and keys.run in values:  # the predecessor's warnings may no longer apply
-            outdated = {WARNING_PREFIX + kind for kind in MODEL_WARNINGS} - values[keys.run].keys()
-            for name in outdated:
-                pipe.hdel(keys.run, name)
         for name in set(inherited or ()) - set(values.get(keys.learners, ())):  # not in this syncer's ledger
             pipe.zrem(keys.learners, name)
             with suppress(SettingError):
-                pipe.delete(keys.learner(name))
+                pipe.delete(keys.learner(name), keys.learner_metrics(name))
 
     def _execute(
         self,
@@ -225,7 +220,8 @@ class RegistryWriter(threading.Thread):
                 continue
             fields = values.get(key, {})
             held = self._written_names.get(key, frozenset())
-            if held - fields.keys():  # a learner was forgotten
+            has_forgotten_learner = bool(held - fields.keys())
+            if has_forgotten_learner or self._keys.is_replaced(key):
                 pipe.delete(key)
                 held = frozenset()
             if fields:

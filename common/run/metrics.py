@@ -12,14 +12,11 @@ from typing import Any, Literal, NamedTuple
 
 from typing_extensions import Self
 
-from ..model_warnings import MODEL_WARNINGS
 from ..net.messages import MAX_METRIC_NAMES
 from .evaluation import is_evaluation_loss
 
 WHILE_UP = {"while_up": True}
 """Marks a metric that matters only while the run is up: Redis has it, summary.json does not."""
-WARNING_PREFIX = "warning:"
-"""In the run's hash in Redis, each warning is a field whose name is this prefix and its kind."""
 
 Activity = Literal["joining", "training", "losing", "stalled", "lost", "left"]
 """What a learner is doing, as displays show it. `losing` means that it trains, but most of its work is wasted."""
@@ -258,7 +255,7 @@ class RunMetrics(_StoredMetrics):
     def read(cls, values: Mapping[str, Any]) -> Self:
         warnings = values.get("warnings")
         if not isinstance(warnings, dict):
-            warnings = {kind: values.get(WARNING_PREFIX + kind) for kind in MODEL_WARNINGS}
+            warnings = {}
         valid = {kind: message for kind, message in warnings.items() if message and isinstance(message, str)}
         return super().read({**values, "warnings": valid})
 
@@ -288,7 +285,7 @@ class LearnerMetrics(_StoredMetrics):
     rejected: int | None = None
     """Number of deltas from the learner's current process that the syncer has rejected."""
     local_steps: int | None = None
-    """Number of inner steps; `local_step` in Redis."""
+    """Number of inner steps."""
     inner_seconds: float | None = None
     """Seconds inside inner steps."""
     session_seconds: float | None = None
@@ -458,9 +455,7 @@ def _take_turns(wanted: Mapping[tuple[str, ...], list[str]]) -> list[str]:
     return list(dict.fromkeys(turns))[:MAX_METRIC_NAMES]
 
 
-TEXTS = {f.name for kind in (RunMetrics, LearnerMetrics) for f in fields(kind) if str(f.type).startswith("str")} | {
-    WARNING_PREFIX + kind for kind in MODEL_WARNINGS
-}
+TEXTS = {f.name for kind in (RunMetrics, LearnerMetrics) for f in fields(kind) if str(f.type).startswith("str")}
 """The metrics that are text; all others are numbers."""
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from ...common.errors import Malformed
 from ...common.net.messages import METRICS_SECONDS, Metrics
+from ...common.run.evaluation import is_evaluation_loss
 from ...common.run.metrics import LoggedValue, make_room, merge_logged, read_logged
 
 INTERVAL_SECONDS = METRICS_SECONDS / 2
@@ -30,6 +31,12 @@ class LoggedMetrics:
     def of(self, learner: str) -> Mapping[str, LoggedValue]:
         """Return the newest value of each metric that this learner has logged."""
         return dict(self._newest.get(learner, {}))
+
+    def evaluation_loss(self) -> LoggedValue | None:
+        """Return the newest loss on held-out data that any learner has logged, or None if there is none."""
+        sources = [*self._newest.values(), self._earlier]
+        losses = [logged for values in sources for name, logged in values.items() if is_evaluation_loss(name)]
+        return max(losses, key=lambda logged: logged.step, default=None)
 
     def accept(self, message: Metrics, last_step: int, now: float) -> dict[str, LoggedValue]:
         """Store a member's values, and return those that are new. Raises Malformed if it sends too often."""

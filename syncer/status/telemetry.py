@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -16,10 +16,12 @@ from ...common.log import Repeats
 from ...common.registry.registry import Registry
 from ...common.run.folder import RunFolder
 from ...common.run.history import HistoryRecorder
-from ...common.run.metrics import WARNING_PREFIX, LearnerMetrics, LoggedValue, RunMetrics, Status, logged_fields
+from ...common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status, logged_fields
 from ..guard import Guard
 from ..rejections import MEANINGS
+from .estimates import TimeLeft
 from .exporters import Exporters
+from .overview import current_warnings, learner_overview, run_overview
 
 if TYPE_CHECKING:  # the syncer reports events before it has loaded torch
     from ..model.global_model import GlobalModel, MergeResult
@@ -45,6 +47,7 @@ class Telemetry:
         self._reports: defaultdict[tuple[str, str], Repeats] = defaultdict(lambda: Repeats(REJECT_LOG_SECONDS))
         self._write_failures = Repeats(60.0)
         self._history = HistoryRecorder()
+        self._time_left = TimeLeft()
         self._published_step = 0
         self._former: dict[str, tuple[LearnerMetrics, LearnerMetrics]] = {}
         """The last metrics of each former learner: as the core gave them, and as they were published."""
@@ -154,7 +157,7 @@ class Telemetry:
                 parameters=f.parameters,
             )
 
-    def publish_status(self, status: Status, folder: Path) -> None:
+    def publish_status(self, status: Status, folder: Path, validation_loss: LoggedValue | None = None) -> None:
         """Write a status to Redis, the exporters and the history in the run's `folder`.
 
         The times in `status` are on the core's clock. They are published as Unix times.
@@ -166,12 +169,19 @@ class Telemetry:
             run = replace(run, merged_at=self._merged_at)
         if run.state == "running":
             run = replace(run, step=max(run.step or 0, self._published_step))
-        learners = self._publish_learners(status.learners, now - status.at)
-        row = dict(vars(run))
-        row |= {WARNING_PREFIX + kind: message for kind, message in row.pop("warnings").items()}
-        self.registry.publish_run(**row)
+        learners = self._publish_learners(status, now - status.at)
+        self.registry.publish_run(**{name: value for name, value in vars(run).items() if name != "warnings"})
+        published = Status(now, run, learners)
+        warnings = current_warnings(published)
+        overview = run_overview(
+            published,
+            validation_loss=validation_loss,
+            seconds_left=self._time_left.update(run),
+            warning_count=len(warnings),
+        )
+        self.registry.publish_run_overview(overview, warnings)
         if self._exporters is not None:
-            self._exporters.publish(Status(now, run, learners))
+            self._exporters.publish(published)
         if has_model:
             self._record_history(folder, run, learners)
 
@@ -179,14 +189,18 @@ class Telemetry:
         """Return the number of rejected messages, by `learner:reason`."""
         return {f"{name}:{reason}": times for (name, reason), times in sorted(self.rejected.items())}
 
-    def _publish_learners(self, learners: Sequence[LearnerMetrics], clock_began_at: float) -> list[LearnerMetrics]:
+    def _publish_learners(self, status: Status, clock_began_at: float) -> list[LearnerMetrics]:
         """Publish the learners' metrics, except those of former learners that have not changed. Return all of them."""
         previous = self._former
         self._former = {}
         rows = []
-        for learner in learners:
+        for learner in status.learners:
             known = previous.get(learner.name)
-            row = known[1] if known and known[0] == learner else self._publish_learner(learner, clock_began_at)
+            if known and known[0] == learner:
+                row = known[1]
+            else:
+                row = self._publish_learner(learner, clock_began_at)
+                self.registry.publish_learner_overview(row.name, learner_overview(row, status.run))
             if not learner.is_connected:
                 self._former[learner.name] = (learner, row)
             rows.append(row)
@@ -198,5 +212,5 @@ class Telemetry:
         learner = replace(learner, joined_at=joined_at, heard_at=heard_at)
         row = vars(learner) | {name: round(getattr(learner, name) or 0, digits) for name, digits in SHORTENED.items()}
         row |= logged_fields(row.pop("logged"))
-        self.registry.publish_learner(last_seen_unix=heard_at, local_step=row.pop("local_steps"), **row)
+        self.registry.publish_learner(last_seen_unix=heard_at, **row)
         return learner

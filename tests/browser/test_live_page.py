@@ -107,7 +107,7 @@ def test_a_full_disk_is_diagnosed_on_the_first_screen(run: Run, url: str, open_p
     def is_blocked() -> bool:  # a checkpoint that is in flight may free some space
         with (disk / "filler").open("ab", buffering=0) as file, pytest.raises(OSError, match=f"Errno {errno.ENOSPC}"):
             [file.write(bytes(2**20)) for _ in range(100)]
-        return "No space" in run.redis_hash("dd:it:run").get("blocked", "")
+        return "No space" in run.redis_hash("dd:it:metrics").get("blocked", "")
 
     wait_for(is_blocked, "the run is blocked", 120, pause_seconds=0.2)
     see(page, ".alert.critical", "The storage fails.*No space left.*merging resumes once")

@@ -87,13 +87,13 @@ def killed(stopped: Run) -> Run:
     metrics, versions = stopped.metrics, last_versions(stopped)
     with Run(stopped.place, resumes=True) as run:
         wait_for(lambda: run.metric("merges") > 0, "it is resumed", START_SECONDS)
-        shown = run.redis_hash("dd:it:run")
+        shown = run.redis_hash("dd:it:metrics")
         assert all(now >= versions[p] for p, now in enumerate(run.versions()))
         for name in ("tokens_reported", "tokens_merged", "merges"):
             assert int(shown[name]) >= metrics[name], name
         run.wait_for_versions(1, "the resumed run merges")
         wait_for(lambda: run.learner("learner-1").get("state") == "live", "learner-1 is back")
-        check_token_ledger({k: int(v) for k, v in run.redis_hash("dd:it:run").items() if k.startswith("tokens_")})
+        check_token_ledger({k: int(v) for k, v in run.redis_hash("dd:it:metrics").items() if k.startswith("tokens_")})
         pids = run.pids()
         with run.frozen("syncer"):  # no graceful stop is possible
             run.signal(signal.SIGINT)

@@ -281,7 +281,7 @@ def seconds_until_ready(cluster: Cluster, leader: str, what: str) -> float:
 
 def is_redis_right(cluster: Cluster, leader: str) -> bool:
     transaction, history = cluster.redis.pipeline(), cluster.history
-    for key in (KEYS.run, *map(KEYS.learner, cluster.learners)):
+    for key in (KEYS.metrics, *map(KEYS.learner_metrics, cluster.learners)):
         transaction.hgetall(key)
     run, *learners = transaction.execute()
     if not run.get("leader", "").endswith(f":{cluster.pid(leader)}") or not run.get("durable_version"):

@@ -50,12 +50,13 @@ def join(run: Run, name: str, *, of: str = "a") -> Process:
 # --- the store -------------------------------------------------------------------------------------------------------
 def test_what_is_taken_from_the_store_is_there_again_within_a_heartbeat_or_two(run: Run) -> None:
     before = {name: run.metric(name) for name in ("merges", "step", "tokens_reported", "tokens_merged")}
-    keys = set(run.store.keys("dd:a:*"))
+    keys = set(run.store.keys("dd:a:*")) - {"dd:a:warnings"}  # it exists only while there is a warning
     run.store.flushall()
     wait_for(lambda: keys <= set(run.store.keys("dd:a:*")), "every key is written anew", HEAL_SECONDS)
     for name, value in before.items():
         assert run.metric(name) >= value, name
-    for key in ("run", "learners", "learner:learner-1", f"fragment:{FRAGMENTS - 1}", "events", "term"):
+    hashes = ("run", "metrics", "learner:learner-1", "metrics:learner-1", f"fragment:{FRAGMENTS - 1}")
+    for key in (*hashes, "learners", "events", "term"):
         run.store.delete(f"dd:a:{key}")
         wait_for(lambda key=key: run.store.exists(f"dd:a:{key}"), f"dd:a:{key} is back", HEAL_SECONDS)  # type: ignore[misc]
     assert set(run.store.zrange("dd:a:learners", 0, -1)) >= {"learner-1", "learner-2"}
@@ -133,7 +134,7 @@ def test_two_runs_on_one_broker_and_one_store_do_not_meet_though_name_and_model_
         run.wait_for_versions(2, "the first run beside the second")
         assert syncer.wait(90) == 0, syncer.output
         assert one.wait(30) == 0, one.output
-    told = run.redis_hash("dd:a2:run")
+    told = run.redis_hash("dd:a2:metrics")
     assert told["state"] == "finished"
     assert told["model_hash"][:16] in one.output
     check_token_ledger({name: int(value) for name, value in told.items() if name.startswith("tokens_")})

@@ -56,7 +56,7 @@ def secrets_of(project: Project) -> set[str]:
 
 def test_training_is_seen_through_redis_cli(project: Project) -> None:
     assert min(project.wait_for_merges(2)) >= 2
-    row = project.hash("dd:run:run")
+    row = project.hash("dd:run:metrics")
     assert row["state"] == "running"
     assert int(row["tokens_merged"]) > 0
     wait_for(lambda: len(project.learners()) == 2, "both learners are here", START_SECONDS)
@@ -144,7 +144,7 @@ def test_a_process_that_crashes_comes_back_and_training_continues(project: Proje
 
 def test_a_killed_syncer_continues_where_it_was_with_the_same_learners(project: Project) -> None:
     def incarnations() -> set[str]:
-        return {project.hash(f"dd:run:learner:{name}")["incarnation"] for name in project.learners()}
+        return {project.hash(f"dd:run:metrics:{name}")["incarnation"] for name in project.learners()}
 
     def logged(kind: str) -> list[dict[str, Any]]:
         text = project.compose("exec", "-T", "syncer", "cat", "/results/run/logs/syncer.jsonl").stdout
@@ -152,10 +152,10 @@ def test_a_killed_syncer_continues_where_it_was_with_the_same_learners(project: 
 
     project.wait_for_merges()
     wait_for(lambda: len(incarnations()) == 2, "both learners are live", START_SECONDS)
-    learners, before = incarnations(), project.hash("dd:run:run")
+    learners, before = incarnations(), project.hash("dd:run:metrics")
     project.kill(project.containers("syncer")[0]["Id"])
-    wait_for(lambda: project.hash("dd:run:run")["term"] != before["term"], "the syncer is back", START_SECONDS)
-    after = project.hash("dd:run:run")
+    wait_for(lambda: project.hash("dd:run:metrics")["term"] != before["term"], "the syncer is back", START_SECONDS)
+    after = project.hash("dd:run:metrics")
     assert after["leader"]
     for name in ("durable_version", "merges", "tokens_merged"):
         assert int(after[name]) >= int(before[name]), name
@@ -181,7 +181,7 @@ def test_a_learner_from_this_machine_joins_with_a_key_and_not_without(project: P
             lambda: [
                 name
                 for name in project.learners()
-                if name.startswith("far-") and int(project.hash(f"dd:run:learner:{name}")["tokens_merged"])
+                if name.startswith("far-") and int(project.hash(f"dd:run:metrics:{name}")["tokens_merged"])
             ],
             "its work is in the model",
             START_SECONDS,
@@ -254,7 +254,7 @@ def test_what_is_stopped_is_saved_and_continues_at_the_same_version_after_down_a
     project.up()
     after = project.wait_for_merges()
     assert all(new > old for new, old in zip(after, before, strict=True)), "versions go on, never back"
-    row = project.hash("dd:run:run")
+    row = project.hash("dd:run:metrics")
     assert int(row["step"]) >= summary["t"]
     assert int(row["term"]) == summary["term"] + 1
     assert secrets_of(project) == hidden
@@ -270,4 +270,4 @@ def test_a_new_run_continues_from_the_best_checkpoint(project: Project) -> None:
     wait_for(lambda: min(project.versions("second-try")) > 0, "the new run merges", START_SECONDS)
     setup = json.loads(project.result("settings.json", "second-try"))
     assert (setup["run"]["start_step"], setup["task"]["inner_lr"]) == (step, 5e-4)
-    assert int(project.hash("dd:second-try:run")["step"]) > step > 0
+    assert int(project.hash("dd:second-try:metrics")["step"]) > step > 0

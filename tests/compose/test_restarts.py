@@ -102,7 +102,7 @@ def test_a_run_resumes_after_damage_to_the_files_of_redis() -> None:
 
         resume_after("echo garbage > $(ls /data/appendonlydir/*.manifest)")
         assert project.redis("GET", "witness") == []
-        assert project.hash("dd:run:run")["term"] == "3"
+        assert project.hash("dd:run:metrics")["term"] == "3"
         assert len(in_volume("grep -l witness /data/damaged-*/original/*").split()) == 2, "nothing is deleted"
 
 

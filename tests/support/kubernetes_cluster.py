@@ -116,8 +116,8 @@ class Release:
         return self.namespace.kubectl(*command, check=check).splitlines()
 
     def state(self, *, check: bool = True) -> dict[str, str]:
-        """The run's hash, as redis-cli shows it."""
-        rows = self.redis("HGETALL", f"dd:{self.name}:run", check=check)
+        """The run's metrics, as redis-cli shows them."""
+        rows = self.redis("HGETALL", f"dd:{self.name}:metrics", check=check)
         return dict(zip(rows[::2], rows[1::2], strict=False))
 
     def wait_for_learners(self, count: int) -> dict[str, str]:

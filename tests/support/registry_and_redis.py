@@ -57,7 +57,7 @@ class RegistryAndRedis:
             "learners": self.client.zrange(KEYS.learners, 0, -1),
             "fragments": self.client.zrange(KEYS.fragments, 0, -1, withscores=True),
         }
-        for key in (KEYS.run, KEYS.learner("a"), KEYS.learner("b"), *map(KEYS.fragment, range(3))):
+        for key in (KEYS.metrics, KEYS.learner_metrics("a"), KEYS.learner_metrics("b"), *map(KEYS.fragment, range(3))):
             seen[key] = self.client.hgetall(key)
             seen[key].pop("updated_at", None)
         seen["events"] = [kind for kind in self.kinds() if not kind.startswith("registry_")]

@@ -197,11 +197,11 @@ class Run(Process):
             return {}
 
     def metric(self, name: str, run: str = "") -> int:
-        """An integer field of the run's hash; 0 while it does not exist."""
-        return int(self.redis_hash(f"dd:{run or self.run}:run").get(name, 0))
+        """An integer field of the run's metrics; 0 while it does not exist."""
+        return int(self.redis_hash(f"dd:{run or self.run}:metrics").get(name, 0))
 
     def learner(self, name: str, run: str = "") -> dict[str, str]:
-        return self.redis_hash(f"dd:{run or self.run}:learner:{name}")
+        return self.redis_hash(f"dd:{run or self.run}:metrics:{name}")
 
     def merged_of(self, name: str, run: str = "") -> int:
         """Merged tokens of this learner."""

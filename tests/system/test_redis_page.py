@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -92,7 +93,7 @@ class Asked:
 @pytest.fixture(scope="module")
 def asked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Asked]:
     place = tmp_path_factory.mktemp("asked")
-    with Run(place, run="run") as run:
+    with Run(place, run="run", evaluator=True) as run:
         yield Asked(run.wait_until_training(), place / "tools")
 
 
@@ -115,6 +116,17 @@ def test_the_run_is_listed_and_trains(asked: Asked) -> None:
     assert state == "running"
     assert int(total) == asked.run.metric("steps_total")
     wait_for(lambda: int(asked.answer("How far has the run progressed?")[1]) > int(step), "the step grows")
+
+
+def test_the_overview_of_a_live_run_is_filled_in(asked: Asked) -> None:
+    def unknown_fields(key: str) -> set[str]:
+        overview = asked.run.redis_hash(key)
+        assert next(iter(overview)) == "state"
+        return {name for name, value in overview.items() if value == "-"}
+
+    optional = {"distinct_rows", "saved_at"}  # the built-in task reports no rows, and a checkpoint may not be due yet
+    wait_for(lambda: unknown_fields("dd:run:run") <= optional, "the run's overview is complete", 90)
+    wait_for(lambda: not unknown_fields("dd:run:learner:learner-1"), "the learner's overview is complete")
 
 
 def test_all_who_are_here_are_named(asked: Asked) -> None:
@@ -188,7 +200,7 @@ def shown(tmp_path: Path) -> Iterator[Any]:
             cast("Any", SimpleNamespace(plan=SimpleNamespace(fragments=[fragment]), versions=[1])), t=4
         )
         learner = learner_metrics(rounds, Member(name="learner-1", incarnation=3, joined_at=0.0, heard_at=0.0))
-        run = run_metrics(rounds, MetricsTracker(10, 1.0), "running")
+        run = replace(run_metrics(rounds, MetricsTracker(10, 1.0), "running"), save_error="the disk is full")
         telemetry.publish_status(Status(1.0, run, [learner]), tmp_path)
         telemetry.event("joined", learner="learner-1")
         registry.append_history("{}", 1.0)
@@ -199,11 +211,12 @@ def shown(tmp_path: Path) -> Iterator[Any]:
 
 
 def test_the_page_names_every_field_and_every_key(shown: Any) -> None:
-    sections = re.split(r"^### `dd:RUN:(\w+)", PAGE, flags=re.MULTILINE)
-    text_of = dict(zip(sections[1::2], sections[2::2], strict=True))
-    assert {key.split(":")[2] for key in shown.scan_iter()} == set(text_of)
-    for key in ("dd:run:run", "dd:run:learner:learner-1", "dd:run:fragment:0"):
-        told = set(re.findall(r"`(\w+)`", text_of[key.split(":")[2]]))
+    sections = re.split(r"^### `dd:RUN:([\w:]+)", PAGE, flags=re.MULTILINE)
+    keys = ["dd:run:" + name.replace("NAME", "learner-1").replace("P", "0") for name in sections[1::2]]
+    text_of = dict(zip(keys, sections[2::2], strict=True))
+    assert set(shown.scan_iter()) == set(text_of)
+    for key in shown.scan_iter(_type="hash"):
+        told = set(re.findall(r"`(\w+)`", text_of[key]))
         unnamed = set(shown.hkeys(key)) - told
         assert not unnamed, f"{key} has fields that docs/reference/redis.md does not explain: {sorted(unnamed)}"
 

@@ -78,7 +78,7 @@ def test_a_run_that_is_only_stopped_leaves_the_store_alone(tmp_path: Path, guard
         syncer(tmp_path, broker, "--stop-redis", steps=10**6, redis=guarded.url) as served,
         learner(tmp_path, broker) as trained,
     ):
-        wait_for(lambda: int(guarded.client.hget("dd:it:run", "merges") or 0) > 0, "it trains", 90)
+        wait_for(lambda: int(guarded.client.hget("dd:it:metrics", "merges") or 0) > 0, "it trains", 90)
         served.signal(15)
         assert served.wait(30) == 143, served.output
         trained.signal(15)

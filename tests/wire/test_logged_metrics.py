@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from decoupled_diloco import Job, join
 from decoupled_diloco.common.net.messages import MAX_METRIC_NAMES, Metrics
+from decoupled_diloco.common.registry.client import connect
 from decoupled_diloco.common.registry.registry import list_runs
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.run.metrics import LoggedValue
@@ -60,6 +61,21 @@ def test_values_reach_the_folder_and_redis_and_invalid_ones_are_only_warnings(tm
             assert ignored == ["text", "vector", "nothing", "n" * 64, "float", "late"]
     finally:
         redis.stop()
+
+
+def test_the_overview_shows_a_logged_validation_loss_even_after_a_restart(tmp_path: Path) -> None:
+    with (
+        EmbeddedRedis(tmp_path / "redis") as redis,
+        connect(redis.url) as client,
+        syncer_run(tmp_path, redis.url, fragments=2, overlap=1) as run,
+    ):
+        with join(nn.Linear(4, 4), None, address=run.address, run="run", name="a") as session:
+            session.log(accuracy=0.9, eval_loss=1.23456)
+        wait_for(lambda: client.hget("dd:run:run", "validation_loss") == "1.235 (step 0)", "the loss is shown")
+        run.stop()
+        client.flushall()
+        run.start()
+        wait_for(lambda: client.hget("dd:run:run", "validation_loss") == "1.235 (step 0)", "the loss is back")
 
 
 def test_the_syncer_waits_for_an_evaluation_of_the_final_model(tmp_path: Path) -> None:

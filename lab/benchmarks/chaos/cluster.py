@@ -18,7 +18,6 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-import redis
 import zmq
 from decoupled_diloco.common.config import without_options
 from decoupled_diloco.common.errors import DilocoError, SettingError
@@ -35,6 +34,8 @@ from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.launcher.ports import LOOPBACK, broker_port
 from decoupled_diloco.monitor.stop_run import stop_run
 from typing_extensions import Self
+
+import redis
 
 from ..processes import Processes
 from ..settings import ChaosBench
@@ -227,9 +228,9 @@ class Cluster(Processes):
         self.until(lambda: all(map(operator.gt, self.history.versions, before)), "a merge of every fragment")
 
     def status(self) -> dict[str, str]:
-        """Return the run's hash in Redis; empty while Redis is unavailable."""
+        """Return the run's metrics in Redis; empty while Redis is unavailable."""
         with suppress(redis.RedisError):
-            return dict(self.redis.hgetall(KEYS.run))
+            return dict(self.redis.hgetall(KEYS.metrics))
         return {}
 
 

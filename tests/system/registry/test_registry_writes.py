@@ -20,9 +20,9 @@ from waiting import wait_for
 
 def test_everything_published_can_be_read_as_plain_text(full_pair: RegistryAndRedis) -> None:
     client = full_pair.client
-    assert client.hget(KEYS.run, "tokens_merged") == "1000000000000"
+    assert client.hget(KEYS.metrics, "tokens_merged") == "1000000000000"
     assert client.zscore(KEYS.learners, "a") == 1_700_000_000.5
-    assert client.hgetall(KEYS.learner("a")) == {"tokens_reported": str(2**40), "host": "house", "loss": "1.25"}
+    assert client.hgetall(KEYS.learner_metrics("a")) == {"tokens_reported": str(2**40), "host": "house", "loss": "1.25"}
     fragment = {"version": "9", "contributors": "a b", "delta_norm": "0.5", "merged_at": "48.5"}
     assert client.hgetall(KEYS.fragment(2)) == fragment
     assert client.zrange(KEYS.fragments, 0, -1, withscores=True) == [("2", 48.5), ("1", 49.5), ("0", 50.5)]
@@ -57,8 +57,8 @@ def test_what_a_monitor_reads_is_what_was_published(full_pair: RegistryAndRedis)
 def test_values_are_one_line_and_finite(pair: RegistryAndRedis) -> None:
     host = "x\ny\x1b[2J"
     pair.registry.publish_learner("a", 1.0, loss=float("nan"), host=host, step_seconds=None, live=True, at=Path("x y"))
-    wait_for(lambda: pair.client.exists(KEYS.learner("a")), "the learner is written")
-    row = pair.client.hgetall(KEYS.learner("a"))
+    wait_for(lambda: pair.client.exists(KEYS.learner_metrics("a")), "the learner is written")
+    row = pair.client.hgetall(KEYS.learner_metrics("a"))
     assert row == {"loss": "", "host": r"x\ny\x1b[2J", "step_seconds": "", "live": "1", "at": "x y"}
     assert read_status(pair.store.url, "run")["learners"]["a"]["loss"] is None
     with pytest.raises(TypeError, match="not bytes"):
@@ -107,7 +107,8 @@ def test_a_deposed_syncer_cannot_overwrite_its_successor(
     wait_for(lambda: full_pair.client.get(KEYS.term) == "6", "the successor has written")
     new.close()
     expected = full_pair.seen()
-    assert (expected[KEYS.run]["step"], expected["learners"], expected[KEYS.learner("a")]) == ("50", ["b"], {})
+    assert (expected[KEYS.metrics]["step"], expected["learners"]) == ("50", ["b"])
+    assert expected[KEYS.learner_metrics("a")] == {}
     old.event("merged")
     resumed.set()
     wait_for(lambda: full_pair.logged("registry_fenced"), "the deposed syncer notices")
@@ -118,20 +119,20 @@ def test_a_deposed_syncer_cannot_overwrite_its_successor(
 def test_a_forgotten_learner_is_gone_and_starts_again(full_pair: RegistryAndRedis) -> None:
     full_pair.registry.forget_learner("a")
     wait_for(lambda: full_pair.client.zrange(KEYS.learners, 0, -1) == ["b"], "the learner left the set")
-    assert not full_pair.client.exists(KEYS.learner("a"))
+    assert not full_pair.client.exists(KEYS.learner_metrics("a"))
     full_pair.registry.publish_learner("a", 3.0, host="new")
-    wait_for(lambda: full_pair.client.hgetall(KEYS.learner("a")) == {"host": "new"}, "it begins anew")
+    wait_for(lambda: full_pair.client.hgetall(KEYS.learner_metrics("a")) == {"host": "new"}, "it begins anew")
     assert not full_pair.logged("registry_lost")
 
 
 def test_a_former_learner_is_rewritten_only_if_it_changes_or_vanishes(full_pair: RegistryAndRedis) -> None:
     client = full_pair.client
-    key = KEYS.learner("a")
+    key = KEYS.learner_metrics("a")
     full_pair.registry.publish_learner("a", 3.0, state="lost")
     wait_for(lambda: client.hget(key, "state") == "lost", "it is written")
     client.hset(key, "state", "untouched")
     full_pair.registry.publish_run(step=12345)
-    wait_for(lambda: client.hget(KEYS.run, "step") == "12345", "another write")
+    wait_for(lambda: client.hget(KEYS.metrics, "step") == "12345", "another write")
     assert client.hget(key, "state") == "untouched"
     client.delete(key)
     wait_for(lambda: client.hget(key, "state") == "lost", "it is restored")
@@ -149,7 +150,7 @@ def test_a_flushed_store_is_whole_again_and_one_warning_reports_it(full_pair: Re
     assert "vanished" in line["reason"]
 
 
-@pytest.mark.parametrize("key", [KEYS.learners, KEYS.learner("b"), KEYS.fragments, KEYS.term, KEYS.events])
+@pytest.mark.parametrize("key", [KEYS.learners, KEYS.learner_metrics("b"), KEYS.fragments, KEYS.term, KEYS.events])
 def test_a_single_deleted_key_comes_back(full_pair: RegistryAndRedis, key: str) -> None:
     before = full_pair.seen()
     full_pair.client.delete(key)
@@ -188,7 +189,7 @@ def test_no_caller_waits_for_a_frozen_store_and_memory_stays_bounded(full_pair: 
     wait_for(lambda: full_pair.logged("registry_lost"), "the outage is told once")
     assert slowest < 1, f"one round of updates took {slowest} s of this thread's own time"
     full_pair.thaw()
-    wait_for(lambda: full_pair.client.hget(KEYS.run, "step") == "9999", "the newest state arrives")
+    wait_for(lambda: full_pair.client.hget(KEYS.metrics, "step") == "9999", "the newest state arrives")
     wait_for(lambda: "registry_back" in full_pair.kinds(), "the events that found room arrive")
     (line,) = full_pair.logged("registry_back")
     arrived = [row["number"] for _, row in full_pair.client.xrange(KEYS.events) if "number" in row]
@@ -207,7 +208,7 @@ def test_after_a_frost_nothing_goes_back_and_no_event_comes_twice(pair: Registry
     def watch() -> None:
         client: Any = redis.Redis.from_url(pair.store.url, decode_responses=True, socket_timeout=60)
         while not stop.wait(0.001):
-            steps.append(int(client.hget(KEYS.run, "step") or 0))
+            steps.append(int(client.hget(KEYS.metrics, "step") or 0))
         client.close()
 
     watcher = threading.Thread(target=watch, daemon=True)
@@ -257,7 +258,7 @@ def test_close_writes_what_is_left_and_gives_up_on_a_store_that_is_frozen(full_p
     full_pair.registry.publish_run(state="finished")
     full_pair.registry.event("finished")
     full_pair.registry.close()
-    assert full_pair.client.hget(KEYS.run, "state") == "finished"
+    assert full_pair.client.hget(KEYS.metrics, "state") == "finished"
     assert full_pair.kinds()[-1] == "finished"
     other = Registry(full_pair.store.url, "other", logger_into([]))
     full_pair.freeze()
@@ -277,12 +278,12 @@ def test_the_stream_is_capped(pair: RegistryAndRedis) -> None:
 
 
 def test_a_key_of_another_type_is_reported_and_the_rest_continues(full_pair: RegistryAndRedis) -> None:
-    full_pair.client.set(KEYS.run, "mine")
+    full_pair.client.set(KEYS.metrics, "mine")
     full_pair.registry.publish_fragment(0, version=99)
     wait_for(lambda: full_pair.logged("registry_lost"), "the refusal is told")
-    assert f"redis-cli DEL {KEYS.run}" in full_pair.logged("registry_lost")[0]["reason"]
+    assert f"redis-cli DEL {KEYS.metrics}" in full_pair.logged("registry_lost")[0]["reason"]
     wait_for(lambda: full_pair.client.hget(KEYS.fragment(0), "version") == "99", "other keys are written")
-    full_pair.client.delete(KEYS.run)
+    full_pair.client.delete(KEYS.metrics)
     wait_for(lambda: full_pair.registry.healthy, "it heals when the key is gone")
     assert full_pair.kinds().count("joined") == 1
 

@@ -344,9 +344,10 @@ def hostile_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with EmbeddedRedis(tmp_path_factory.mktemp("store")) as store, redis.Redis.from_url(store.url) as client:
         row = {"state": text, "steps_total": "10", "step": "5", "quorum_state": text, "model_hash": text, "run": text}
         for run in (b"it", text.replace(b":", b"")):
-            client.hset(b"dd:" + run + b":run", mapping=row)
+            client.hset(b"dd:" + run + b":metrics", mapping=row)
+        client.hset("dd:it:warnings", mapping={"rows_differ": text, text: text})
         client.zadd("dd:it:learners", {text: 1.0})
-        client.hset(b"dd:it:learner:" + text, mapping={"state": text, "host": text, "device": text})
+        client.hset(b"dd:it:metrics:" + text, mapping={"state": text, "host": text, "device": text})
         client.xadd("dd:it:events", {"kind": text, "at": "1"})
         yield store.url
 

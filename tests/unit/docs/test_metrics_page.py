@@ -17,8 +17,8 @@ LEARNER = {f.name for f in fields(LearnerMetrics)}
 @pytest.mark.parametrize(
     ("key", "names"),
     [
-        ("dd:RUN:run", RUN - {"warnings"} | {"updated_at"}),  # the registry's own
-        ("dd:RUN:learner:NAME", LEARNER - {"name", "local_steps", "logged"} | {"local_step"}),
+        ("dd:RUN:metrics", RUN - {"warnings"} | {"updated_at"}),  # the registry's own
+        ("dd:RUN:metrics:NAME", LEARNER - {"name", "logged"}),
     ],
 )
 def test_the_page_lists_each_figure_and_no_other(key: str, names: set[str]) -> None:

@@ -32,7 +32,7 @@ from waiting import wait_for
 
 KEYS = RedisKeys("it")
 HASHES = {
-    KEYS.run: {
+    KEYS.metrics: {
         "run": "it",
         "state": "running",
         "step": "5",
@@ -49,9 +49,9 @@ HASHES = {
         "merges": "2",
         "uptime": "1",
     },
-    KEYS.learner("a"): {
+    KEYS.learner_metrics("a"): {
         "state": "live",
-        "local_step": "5",
+        "local_steps": "5",
         "step_seconds": "0.1",
         "loss": "2.5",
         "pid": "1",
@@ -61,6 +61,7 @@ HASHES = {
         "inner_seconds": "1",
         "rejected_reason": "",
     },
+    KEYS.warnings: {"rows_differ": "the rows differ"},
     KEYS.fragment(0): {"version": "3", "merged_at": "1.5"},
 }
 OTHERS = [KEYS.learners, KEYS.fragments, KEYS.events, KEYS.term]
@@ -178,7 +179,7 @@ def test_whatever_is_in_redis_is_shown_or_left_out_with_a_note(
         render_report(find_source("it", store.url))
         notes = read_status(store.url, "it")["notes"]
         for key, kind in dict(types).items():
-            if kind != kind_of(key) and key in (KEYS.run, KEYS.learners, KEYS.events, KEYS.term, KEYS.fragment(0)):
+            if kind != kind_of(key) and key in (KEYS.metrics, KEYS.learners, KEYS.events, KEYS.term, KEYS.fragment(0)):
                 assert any(f"redis-cli DEL {key})" in note for note in notes), (key, kind, notes)
         assert registry.stored_term() in (0, 7)
         assert set(registry.stored_versions()) <= {0}
@@ -187,15 +188,15 @@ def test_whatever_is_in_redis_is_shown_or_left_out_with_a_note(
 def test_a_value_of_ten_megabytes_is_cut_and_one_that_is_no_number_is_named(store: EmbeddedRedis) -> None:
     with redis.Redis.from_url(store.url) as client:
         fill(client)
-        client.hset(KEYS.run, mapping={"state": "x" * 10_000_000, "step": "9" * 10_000_000, "seconds": "soon"})
+        client.hset(KEYS.metrics, mapping={"state": "x" * 10_000_000, "step": "9" * 10_000_000, "seconds": "soon"})
         code, output = shown_by("status", "it", "--redis", store.url)
         client.flushall()
     assert code == 0
     assert len(output) < 10_000
-    assert_mentions(output, KEYS.run, "seconds", "step", "number")
+    assert_mentions(output, KEYS.metrics, "seconds", "step", "number")
 
 
-@pytest.mark.parametrize("key", [KEYS.run, KEYS.events, KEYS.learners])
+@pytest.mark.parametrize("key", [KEYS.metrics, KEYS.events, KEYS.learners])
 def test_a_syncer_names_a_key_of_another_type_and_writes_all_others(
     store: EmbeddedRedis, key: str, tmp_path: Path
 ) -> None:
@@ -208,7 +209,7 @@ def test_a_syncer_names_a_key_of_another_type_and_writes_all_others(
         registry.event("seeded")
         [lost] = wait_for(lambda: events("registry_lost")[:1], "it is noticed")
         assert_mentions(lost["reason"], f"redis-cli DEL {key}")
-        assert wait_for(lambda: client.hget(KEYS.learner("a"), "state"), "the rest is written") == "live"
+        assert wait_for(lambda: client.hget(KEYS.learner_metrics("a"), "state"), "the rest is written") == "live"
         client.delete(key)
         wait_for(lambda: client.exists(key), "it is written anew")
         registry.close()

@@ -358,7 +358,7 @@ def test_the_pace_after_a_resume_is_not_a_leap_from_nothing(monkeypatch: pytest.
         rows.append({"state": "running", "step": 500 + n, "steps_total": 1000, **whole})
     rows[-1] |= {"max_time_seconds": 1200, "time_used_seconds": 1004}  # the limit comes before the last step
     stored, clock = iter(rows), iter([0.0, 2.0, 4.0])
-    empty: dict[str, Any] = {"learners": {}, "fragments": {}, "events": [], "notes": []}
+    empty: dict[str, Any] = {"learners": {}, "fragments": {}, "events": [], "warnings": {}, "notes": []}
     monkeypatch.setattr("decoupled_diloco.monitor.read_status.read_status", lambda *_: {"run": next(stored), **empty})
     monkeypatch.setattr("decoupled_diloco.monitor.read_status.time.monotonic", lambda: next(clock))
     source = RunSource("it", "redis://here", None)
@@ -421,17 +421,17 @@ def test_values_that_no_syncer_refreshes_are_marked_as_outdated(tmp_path: Path) 
     try:
         with redis.Redis.from_url(store.url) as client:
             row = {"state": "running", "step": 5, "steps_total": 10, "seconds": 9, "updated_at": time.time() - 3600}
-            client.hset("dd:it:run", mapping={name: str(value) for name, value in row.items()})
+            client.hset("dd:it:metrics", mapping={name: str(value) for name, value in row.items()})
             source = find_source("it", store.url)
             for now in (source.read(), source.read()):
                 assert (now.metrics.state, now.metrics.step, now.seconds_left, now.faults) == ("unknown", 5, None, None)
                 assert_mentions(line(now), "unknown", "--redis")
 
-            client.hset("dd:it:run", "updated_at", str(time.time() - 3599))  # alive, but its clock is an hour slow
+            client.hset("dd:it:metrics", "updated_at", str(time.time() - 3599))  # alive, but its clock is an hour slow
             now = source.read()
             assert (now.metrics.state, now.trouble) == ("running", "")
 
-            client.hset("dd:it:run", "state", "finished")
+            client.hset("dd:it:metrics", "state", "finished")
             now = find_source("it", store.url).read()
             assert (now.metrics.state, now.trouble) == ("finished", "")
     finally:
@@ -442,8 +442,8 @@ def test_a_dead_or_hung_syncer_is_never_shown_as_running(folder: RunFolder, monk
     with EmbeddedRedis(folder.path) as store, redis.Redis.from_url(store.url) as client:
 
         def write(at: float, heard_at: float) -> None:
-            client.hset("dd:it:run", mapping={"state": "running", "step": 5, "steps_total": 10, "updated_at": at})
-            client.hset("dd:it:learner:a", "state", "live")
+            client.hset("dd:it:metrics", mapping={"state": "running", "step": 5, "steps_total": 10, "updated_at": at})
+            client.hset("dd:it:metrics:a", "state", "live")
             client.zadd("dd:it:learners", {"a": heard_at})
 
         def read(source: RunSource, at: float) -> tuple[str, str]:
@@ -478,9 +478,9 @@ def test_a_dead_or_hung_syncer_is_never_shown_as_running(folder: RunFolder, monk
 def test_a_single_reading_has_the_current_pace_and_not_the_average_of_the_run(tmp_path: Path) -> None:
     with EmbeddedRedis(tmp_path) as store, redis.Redis.from_url(store.url) as client:
         run = {"step": 100, "steps_total": 200, "seconds": 1000, "tokens_reported": 5000, "typical_step_seconds": 2}
-        client.hset("dd:it:run", mapping={"state": "running", **run})
-        row = {"local_step": 100, "tokens_reported": 5000, "step_seconds": 2}
-        client.hset("dd:it:learner:a", mapping={"state": "live", **row})
+        client.hset("dd:it:metrics", mapping={"state": "running", **run})
+        row = {"local_steps": 100, "tokens_reported": 5000, "step_seconds": 2}
+        client.hset("dd:it:metrics:a", mapping={"state": "live", **row})
         client.zadd("dd:it:learners", {"a": time.time()})
         now = find_source("it", store.url).read()
     assert (now.tokens_per_second, now.seconds_left) == (25, 200)
@@ -489,12 +489,12 @@ def test_a_single_reading_has_the_current_pace_and_not_the_average_of_the_run(tm
 def test_the_speed_of_a_run_is_the_sum_of_its_rows_even_if_the_token_count_jumps(tmp_path: Path) -> None:
     with EmbeddedRedis(tmp_path) as store, redis.Redis.from_url(store.url) as client:
         for name, state in {"a": "live", "b": "live", "idle": "live", "left": "left", "stalled": "stalled"}.items():
-            row = {"local_step": 10, "tokens_reported": 5000, "step_seconds": 20, "idle": int(name == "idle")}
-            client.hset(f"dd:it:learner:{name}", mapping={"state": state, **row})
+            row = {"local_steps": 10, "tokens_reported": 5000, "step_seconds": 20, "idle": int(name == "idle")}
+            client.hset(f"dd:it:metrics:{name}", mapping={"state": state, **row})
             client.zadd("dd:it:learners", {name: time.time()})
         source = RunSource("it", store.url)
         for step in (10, 11):  # a slow step ends between two readings
-            client.hset("dd:it:run", mapping={"state": "running", "step": step, "tokens_reported": 1000 * step})
+            client.hset("dd:it:metrics", mapping={"state": "running", "step": step, "tokens_reported": 1000 * step})
             view = status_view(source.read(), [])
     assert [row["tokens_per_second"] for row in view["learners"]] == [25, 25, None, None, None]
     assert view["run"]["tokens_per_second"] == 50

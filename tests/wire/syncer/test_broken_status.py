@@ -23,6 +23,7 @@ from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.syncer import status
 from decoupled_diloco.syncer.guard import Guard
 from decoupled_diloco.syncer.rounds import former_members
+from decoupled_diloco.syncer.status import estimates, overview
 from diloco_lab.simulator.network import VirtualStorage
 from logged import logged
 from scripted_run import Learner, Run
@@ -52,7 +53,9 @@ NOT_CALLED = {
 }
 TELEMETRY = {name for name in FUNCTIONS if name.startswith("Telemetry.")}
 EXPORTERS = {name for name in FUNCTIONS if name.startswith("Exporters.")} - NOT_CALLED
-PURE = FUNCTIONS.keys() - TELEMETRY - EXPORTERS - NOT_CALLED
+OVERVIEW = {name for name, (owner, _) in FUNCTIONS.items() if inspect.getmodule(owner) in (estimates, overview)}
+OVERVIEW.add("LoggedMetrics.evaluation_loss")
+PURE = FUNCTIONS.keys() - TELEMETRY - EXPORTERS - OVERVIEW - NOT_CALLED
 
 
 def break_functions(monkeypatch: pytest.MonkeyPatch, names: Iterable[str]) -> set[str]:
@@ -134,8 +137,13 @@ def test_a_broken_function_does_not_change_the_run(name: str, monkeypatch: pytes
 
 @pytest.mark.parametrize(
     ("names", "expected"),
-    [(TELEMETRY, TELEMETRY), (EXPORTERS, EXPORTERS), (PURE, {"StatusTracker.summary", "StatusTracker.on_resume"})],
-    ids=["telemetry", "exporters", "tracker"],
+    [
+        (TELEMETRY, TELEMETRY),
+        (EXPORTERS, EXPORTERS),
+        (PURE, {"StatusTracker.summary", "StatusTracker.on_resume"}),
+        *(({name}, {name}) for name in sorted(OVERVIEW)),
+    ],
+    ids=["telemetry", "exporters", "tracker", *sorted(OVERVIEW)],
 )
 def test_a_real_syncer_resumes_and_saves_its_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, names: set[str], expected: set[str]

@@ -40,6 +40,6 @@ def test_a_learner_is_reported_once_if_no_fragment_changes(
                 return dict(read_status(redis.url, run.settings.run)["learners"].get("me", {}))
 
             steps = session.local_steps
-            wait_for(lambda: int(status().get("local_step", 0)) >= steps, "the status is current")
+            wait_for(lambda: int(status().get("local_steps", 0)) >= steps, "the status is current")
             assert bool(status().get("zero_deltas")) == bool(warned)
         assert [event["learner"] for event in events("zero_deltas")] == warned
