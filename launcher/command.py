@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
@@ -16,11 +15,19 @@ from typing_extensions import Self
 
 from ..common.errors import SettingError
 from ..common.files import write_text
+from ..common.run import stored
 from ..common.run.folder import RunFolder
+from ..common.schema import Record
 
 _FILE = "command.json"
 _PLAIN_WORD = re.compile(r"[\w./][\w./-]*")
 """Neither an option, nor an assignment or a URL."""
+
+
+class SavedCommand(Record, frozen=True, kw_only=True):
+    words: list[str]
+    directory: str
+    folder_identity: str
 
 
 @dataclass(frozen=True)
@@ -55,16 +62,16 @@ class Command:
 
     def save(self, folder: RunFolder) -> None:
         """Save the command for --resume. Only the owner can read the file, because arguments may contain secrets."""
-        saved = {"words": list(self.words), "directory": str(self.directory), "folder": _identity(folder)}
-        write_text(folder.path / _FILE, json.dumps(saved), 0o600)
+        saved = SavedCommand(words=list(self.words), directory=str(self.directory), folder_identity=_identity(folder))
+        write_text(folder.path / _FILE, stored.encode(saved).decode(), 0o600)
 
     @classmethod
     def load(cls, folder: RunFolder) -> Self | None:
         """Load the saved command, or return None if it is missing or the folder is a copy, whose code is untrusted."""
-        with suppress(OSError, ValueError, KeyError, TypeError, IndexError, RecursionError):
-            saved = json.loads((folder.path / _FILE).read_text("utf-8"))
-            if saved["folder"] == _identity(folder):
-                return cls([str(word) for word in saved["words"]], Path(saved["directory"]))
+        with suppress(OSError, ValueError, IndexError):
+            saved = stored.decode((folder.path / _FILE).read_bytes(), SavedCommand)
+            if saved.folder_identity == _identity(folder):
+                return cls(saved.words, Path(saved.directory))
         return None
 
 

@@ -16,7 +16,6 @@ from ..common.errors import DilocoError, SettingError
 from ..common.process.stdio import echo
 from ..common.run.folder import VERSION_ZERO, RunFolder
 from ..common.tensors.digests import base_digest
-from ..common.tensors.fragments import Layout
 from ..recipes.huggingface_task import load_model
 from ..recipes.pretrained import explained, fetch, full_name, model_folder, require
 from ..recipes.saved_model import (
@@ -29,6 +28,7 @@ from ..recipes.saved_model import (
 )
 from ..syncer.storage.atomic_folder import read_folder
 from ..syncer.storage.backend import open_storage, reported
+from ..syncer.storage.catalog import VersionZeroState
 from ..syncer.storage.model_file import read_base
 
 _SCRIPT_CHANGES = (
@@ -116,7 +116,7 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
 
 def _write_adapter(run: RunFolder, file: Path, config: dict[str, Any], target: Path) -> None:
     with reported(open_storage(run.storage_location)) as storage:
-        layout = Layout.from_wire(read_folder(storage, VERSION_ZERO, files=())[1]["layout"])
+        layout = read_folder(storage, VERSION_ZERO, VersionZeroState, files=())[1].layout
     write_adapter(layout, load_file(file), config, target)
 
 

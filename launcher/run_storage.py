@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -13,6 +12,8 @@ from tempfile import TemporaryDirectory
 from ..common.config import SyncerConfig, storage_location
 from ..common.errors import LOST_STORAGE_ADVICE, SettingError
 from ..common.run.folder import MANIFEST, VERSION_ZERO, RunFolder, Setup
+from ..common.run.stored import decode
+from ..syncer.protocol.bookkeeping import EntryState
 from ..syncer.storage.backend import open_storage, patiently, persistently, reported
 from ..syncer.storage.catalog import kept_models
 from ..syncer.storage.lease import KEY as LEASE
@@ -155,7 +156,7 @@ def reached_step(folder: RunFolder, setup: Setup) -> int:
         # After a crash, the log is further along. Its last entries may be takeovers, which have no records.
         for number in range(log.last(), covered, -1):
             if records := log.entry(number).records:
-                steps.append(json.loads(bytes(records[0]))["bookkeeping"]["rounds"]["t"])
+                steps.append(decode(records[0], EntryState).bookkeeping.rounds.clock.step)
                 break
     return max(steps, default=setup.settings.start_step)
 

@@ -25,6 +25,7 @@ STALE_SHARE = 0.1
 STALE_STEPS and the fraction STALE_SHARE of the run's length.
 """
 STATE_KEYS = {"run", "model", "step", "merges", "total_steps", "ramps", "optimizers", "rng", "local"}
+"""The required keys of a saved state. Any new key must be optional, because earlier versions did not save it."""
 
 
 class LocalState:

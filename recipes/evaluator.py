@@ -6,7 +6,6 @@ It uses one thread, and the CPU time that the learners leave idle. It writes two
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -14,6 +13,7 @@ from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 
+import msgspec
 import torch
 from safetensors.torch import load_file
 from torch import nn
@@ -24,15 +24,17 @@ from ..common.files import write_json
 from ..common.log import get_logger
 from ..common.process import outcome
 from ..common.process.signals import stop_exit_code
+from ..common.run import stored
+from ..common.run.evaluation import EvaluationRow
 from ..common.run.folder import REPORTED_PART, STATE, TENSORS, Part, RunFolder
 from ..common.run.metrics import perplexity
 from ..common.run.tensorboard import EventWriter, is_installed
 from ..common.tensors.device import select_device
 from ..common.tensors.fragmentation import balanced_plan
-from ..common.tensors.fragments import Layout
 from ..learner.model.local_model import LocalModel
 from ..learner.net.discovery import discover
 from ..learner.observer import Observer
+from ..syncer.storage.catalog import VersionZeroState
 from .catalogue import task_of
 from .options import NO_OPTIONS, LocalOptions
 from .process_startup import StopFlag
@@ -149,11 +151,11 @@ class Evaluator:
         """Load the run's initial weights from the syncer's checkpoint. Return False if it is not on this machine."""
         saved = RunFolder(self._folder).version_zero
         try:
-            state = json.loads(saved(STATE).read_text())
+            state = stored.decode(saved(STATE).read_bytes(), VersionZeroState)
             tensors = load_file(saved(TENSORS))
         except FileNotFoundError:
             return False
-        plan = balanced_plan(Layout.from_wire(state["layout"]), state["P"])
+        plan = balanced_plan(state.layout, state.fragments)
         LocalModel(self._model, plan).load_public([tensors[f"public.{p}"] for p in range(plan.P)])
         return True
 
@@ -175,19 +177,19 @@ class Evaluator:
         """
         before = time.process_time()
         loss = self._task.evaluate(self._model, part, size, self._seed)
-        row: dict[str, object] = {
-            "seconds": round(self._clock() - self._start, 3),
-            "t": t,
-            "part": part,
-            "size": size,
-            "val_loss": round(loss, 6),
-            "cpu_seconds": round(time.process_time() - before, 3),
-        }
-        if self._task.reports_perplexity:
-            row["perplexity"] = perplexity(loss)
+        row = EvaluationRow(
+            seconds=round(self._clock() - self._start, 3),
+            t=t,
+            part=part,
+            size=size,
+            val_loss=round(loss, 6),
+            perplexity=perplexity(loss) if self._task.reports_perplexity else None,
+            cpu_seconds=round(time.process_time() - before, 3),
+        )
         with self._path.open("ab", buffering=0) as file:
-            file.write(json.dumps(row | ({"versions": list(versions)} if versions else {})).encode() + b"\n")
+            file.write(stored.encode(row.replace(versions=list(versions) or None)) + b"\n")
         if self._events is not None and part == REPORTED_PART:
             self._events.write(f"evaluator/{size}", t, {"loss/validation": loss})
-        del row["part"]  # the log uses this key for the component that writes
-        log.info("evaluated", held_out=part, **row)
+        fields = msgspec.to_builtins(row)
+        del fields["part"]  # the log uses this key for the component that writes
+        log.info("evaluated", held_out=part, **fields)

@@ -12,9 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
+import msgspec
+
 from ..common.config import TaskSettings
 from ..common.errors import SettingError
+from ..common.run import stored
 from ..common.run.folder import REPORTED_PART, TUNING_PART, Part
+from ..common.schema import Record
 from .options import NO_OPTIONS, LocalOptions, is_hub_dataset
 
 if TYPE_CHECKING:
@@ -268,6 +272,18 @@ class Task(ABC):
         return total / len(held_out[0])
 
 
+class SavedStream(Record, frozen=True, kw_only=True):
+    """The state of a `BatchStream`, apart from the position that the task's own iterator reports."""
+
+    task: TaskSettings
+    data_hash: str
+    seed: int
+    learner: str
+    incarnation: int
+    count: int = 0
+    """The number of batches drawn."""
+
+
 class BatchStream(Iterator[Batch]):
     """A task's training batches, with a position that can be saved and restored."""
 
@@ -282,26 +298,31 @@ class BatchStream(Iterator[Batch]):
         return next(self._batches)
 
     def state_dict(self) -> dict[str, Any]:
-        return {
-            "task": self._task.settings.to_map(),
-            "data": self._task.data.sha256,
-            "seeds": self._seeds,
-            "count": self._count,
-            "position": self._batches.state_dict() if hasattr(self._batches, "state_dict") else None,
-        }
+        seed, name, incarnation = self._seeds
+        saved = SavedStream(
+            task=self._task.settings,
+            data_hash=self._task.data.sha256,
+            seed=seed,
+            learner=name,
+            incarnation=incarnation,
+            count=self._count,
+        )
+        position = self._batches.state_dict() if hasattr(self._batches, "state_dict") else None
+        return {**msgspec.to_builtins(saved), "position": position}  # it may hold tensors
 
     @staticmethod
     def resume(task: Task, seed: int, state: Mapping[str, Any]) -> BatchStream:
         """Continue a stream from its state_dict(). Raises ValueError if it has different settings or data."""
-        if state["task"] != task.settings.to_map() or state["seeds"][0] != seed:
+        saved = stored.convert(state, SavedStream)
+        if saved.task != task.settings or saved.seed != seed:
             raise ValueError("it belongs to a run with different settings")
-        if state["data"] != task.data.sha256:
+        if saved.data_hash != task.data.sha256:
             raise ValueError("it belongs to different --data")
-        stream = BatchStream(task, *state["seeds"])
+        stream = BatchStream(task, seed, saved.learner, saved.incarnation)
         if hasattr(stream._batches, "load_state_dict"):
             stream._batches.load_state_dict(state["position"])
-            stream._count = state["count"]
-        while stream._count < state["count"]:
+            stream._count = saved.count
+        while stream._count < saved.count:
             next(stream)
         return stream
 

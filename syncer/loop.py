@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from dataclasses import replace
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import torch
 from typing_extensions import assert_never
@@ -44,6 +44,7 @@ from .model import spill
 from .model.global_model import GlobalModel, MergeResult
 from .outdated_storage import StoredRun
 from .protocol import actions
+from .protocol.bookkeeping import Bookkeeping
 from .protocol.core import SyncerCore
 from .protocol.fragment_store import FragmentStore
 from .protocol.leader import Leader
@@ -264,7 +265,7 @@ class Syncer:
             wal = WriteAhead()
             resumed = wal.replay(store, restored.bookkeeping, self._read_log(log, wal))
             digests = [store.model.version_digest(p)[:16] for p in range(store.model.plan.P)]
-        members = {(name, incarnation) for name, incarnation, *_ in resumed["rounds"]["members"]} if resumed else ()
+        members = {member.who for member in resumed.rounds.members} if resumed else ()
         self.startup.refuse_outdated(StoredRun(store.model.versions, digests, members))
         self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
         core = self._new_core(leader, store, wal, resumed)
@@ -320,7 +321,7 @@ class Syncer:
                 return
 
     def _new_core(
-        self, leader: Leader, store: FragmentStore, wal: WriteAhead, resumed: dict[str, Any] | None = None
+        self, leader: Leader, store: FragmentStore, wal: WriteAhead, resumed: Bookkeeping | None = None
     ) -> SyncerCore:
         """Return a core for version 0, or for a recovered model and its `resumed` bookkeeping."""
         model = store.model

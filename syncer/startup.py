@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 from ..common.config import SyncerConfig
 from ..common.errors import LOST_STORAGE_ADVICE, DilocoError, SettingError, Superseded
@@ -18,6 +17,7 @@ from ..common.run.versions import is_outdated
 from .keep_alive import KeepAlive
 from .listener import Listener
 from .outdated_storage import StoredRun, is_served_elsewhere, objecting_learners
+from .rounds.division import SavedDivision
 from .status.telemetry import Telemetry
 from .storage.backend import open_storage, reported
 from .storage.checkpoint import Checkpoints, Restored
@@ -39,7 +39,7 @@ class Startup:
     Attributes:
         config: After `restore`, it has the run's current length.
         run_has_finished: The leader finished the run while this syncer was a spare.
-        initial_streams: What the run that --init names had read at that step (`Division.to_json`), if known.
+        initial_streams: What the run that --init names had read at that step, if known.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class Startup:
     ) -> None:
         self.config = config
         self.run_has_finished = False
-        self.initial_streams: dict[str, Any] | None = None
+        self.initial_streams: SavedDivision | None = None
         self._checkpoints = checkpoints
         self._log = checkpoints.log
         self._listener = Listener(transport, telemetry.log)
@@ -181,7 +181,7 @@ class Startup:
                 restored = read_kept(storage, origin.setup.settings, model)
             file = RunFolder(config.directory.parent).initial_model
             save_model(restored.state, file)
-            self.initial_streams = restored.bookkeeping["rounds"]["division"] if restored.bookkeeping else None
+            self.initial_streams = restored.bookkeeping.rounds.division if restored.bookkeeping else None
             self.config = replace(config, init=file)
         elif config.init is not None:
             check_model_file(config.init)

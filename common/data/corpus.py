@@ -91,7 +91,8 @@ class ReadCounts(Record, frozen=True, omit_defaults=True):
 
     @classmethod
     def total(cls, *counts: ReadCounts) -> ReadCounts:
-        return cls(*map(sum, zip(*map(astuple, counts), strict=True)))
+        # Totals are stored, so false reports must not push them beyond what a reader accepts.
+        return cls(*(min(sum(values), MAX_COUNT) for values in zip(*map(astuple, counts), strict=True)))
 
     def since(self, earlier: ReadCounts) -> ReadCounts:
         """Return by how much each counter has risen."""

@@ -5,14 +5,36 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
+
+from ..schema import Record
 
 _LOSS_NAME = re.compile(r"(eval|val|valid|validation|test)[_/.-]loss", re.IGNORECASE)
 EVALUATOR = "(evaluator)"
 """The value of `Evaluation.source` for results of the built-in evaluator. It is not a valid learner name."""
 
 
-class Evaluation(NamedTuple):
+class EvaluationRow(Record, frozen=True, kw_only=True, omit_defaults=True):
+    """One line of evaluations.jsonl."""
+
+    seconds: float
+    """The time since the evaluator's first start in this run."""
+    t: int
+    """The global step."""
+    part: str
+    """The part of the held-out data: A or B."""
+    size: str
+    """'small' for a few windows, or 'full' at version 0 and at the end."""
+    val_loss: float
+    """In nats per byte, or per token with --model."""
+    perplexity: float | None = None
+    """Only with --model."""
+    cpu_seconds: float | None = None
+    versions: list[int] | None = None
+    """The version of each fragment, in the rows that compete for the best checkpoint."""
+
+
+class Evaluation(Record, frozen=True, kw_only=True):
     """The loss of one version of the global model on held-out data."""
 
     step: int
@@ -22,12 +44,6 @@ class Evaluation(NamedTuple):
     """Who evaluated: EVALUATOR, a learner with private data, or '' for any learner with shared data."""
     versions: tuple[int, ...]
     """The version of each fragment of the evaluated model."""
-
-    @classmethod
-    def from_json(cls, row: Any) -> Evaluation:
-        """Parse a list of the fields. Raises TypeError or ValueError."""
-        step, loss, metric, source, versions = row
-        return cls(int(step), float(loss), str(metric), str(source), tuple(map(int, versions)))
 
     def is_comparable(self, other: Evaluation) -> bool:
         """Return whether both evaluations measure the same metric on the same data."""
@@ -42,9 +58,9 @@ def is_evaluation_loss(name: str) -> bool:
 def from_evaluator(rows: Iterable[Mapping[str, Any]]) -> list[Evaluation]:
     """Convert the rows of evaluations.jsonl that have fragment versions and a finite loss into Evaluations."""
     return [
-        Evaluation(row["t"], row["val_loss"], "val_loss", EVALUATOR, tuple(row["versions"]))
+        Evaluation(
+            step=row["t"], loss=row["val_loss"], metric="val_loss", source=EVALUATOR, versions=tuple(row["versions"])
+        )
         for row in rows
-        if isinstance(row.get("versions"), list)
-        and all(isinstance(version, int) for version in row["versions"])
-        and abs(row["val_loss"]) < math.inf
+        if "versions" in row and abs(row["val_loss"]) < math.inf
     ]

@@ -31,17 +31,21 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any, Literal
 
+import msgspec
+
 from ..config import OUT_OF_TIME, RunSettings, TaskSettings, allows_more_time
-from ..errors import Malformed, SettingError
+from ..errors import SettingError
 from ..files import write_json
 from ..printable import printable
+from ..schema import Record
+from . import stored
+from .evaluation import EvaluationRow
 from .metrics import TEXTS, LearnerMetrics, RunMetrics
 
 Part = Literal["A", "B"]
 TUNING_PART: Part = "A"
 REPORTED_PART: Part = "B"
 """The part of the held-out data whose loss all summaries report. Settings are chosen on the other, TUNING_PART."""
-_EVALUATION = {"t": int, "part": str, "size": str, "val_loss": int | float, "seconds": int | float}
 _LOGGED = {"at": int | float, "learner": str, "name": str, "step": int, "value": int | float | None}
 CHECKPOINT = "checkpoint-"
 """Prefix of a checkpoint folder's name, before its numbers."""
@@ -51,6 +55,19 @@ STATE = "state.json"
 MANIFEST = "manifest.json"
 RUNS = Path("runs")
 """Where runs are created and searched, relative to the working directory."""
+
+
+class ListedFile(Record, frozen=True, kw_only=True):
+    size_bytes: int
+    blake3: str
+
+
+class Manifest(stored.Versioned, frozen=True, kw_only=True):
+    """The manifest.json of a checkpoint, or of version 0."""
+
+    files: dict[str, ListedFile]
+    tag: str = ""
+    """The prefix of the files' names in the storage."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,32 +90,18 @@ class Setup:
     @staticmethod
     def from_map(content: Any, source: str) -> Setup:
         """Parse the content of the file `source`. Raises SettingError."""
+        with suppress(ValueError):  # a damaged file is reported below
+            stored.require_format(stored.convert(content, stored.Versioned).format, source)
         try:
-            return Setup(
-                settings=RunSettings.from_map(content["run"]),
-                task=None if content.get("task") is None else TaskSettings.from_map(content["task"]),
-                data_hash=str(content["data_hash"]),
-                local=content.get("local"),
-                open_length=bool(content.get("open_length")),
-                storage=str(content.get("storage") or ""),
-                max_time=float(content.get("max_time") or 0),
-            )
-        except (KeyError, TypeError, ValueError, AttributeError, Malformed) as error:
+            return stored.convert(content, Setup)
+        except ValueError as error:
             raise SettingError(
                 f"{source} is from a different version of this package, or is damaged. To continue an older run, "
                 f"export its model with the version that wrote it, and pass that file to --init. Details: {error}"
             ) from error
 
     def to_map(self) -> dict[str, Any]:
-        return {
-            "run": self.settings.to_map(),
-            "task": None if self.task is None else self.task.to_map(),
-            "data_hash": self.data_hash,
-            "local": self.local,
-            "open_length": self.open_length,
-            "storage": self.storage,
-            "max_time": self.max_time,
-        }
+        return {"format": stored.FORMAT, **msgspec.to_builtins(self)}
 
     @property
     def known_steps(self) -> int:
@@ -177,7 +180,7 @@ class RunFolder:
     def version_zero(self, name: str) -> Path:
         """Return the path of a file of the initial model. Raises FileNotFoundError if this machine has none."""
         folder = self.path / "global" / VERSION_ZERO
-        return folder / f"{json.loads((folder / MANIFEST).read_bytes())['tag']}{name}"
+        return folder / f"{stored.decode((folder / MANIFEST).read_bytes(), Manifest).tag}{name}"
 
     @property
     def how_to_continue(self) -> str:
@@ -280,22 +283,13 @@ class RunFolder:
         """Return the global step of the newest readable checkpoint, or None if there is none."""
         for path in sorted(Path(self.storage_location).glob(f"{CHECKPOINT}*/state.json"), reverse=True):
             try:
-                return int(json.loads(path.read_text("utf-8"))["bookkeeping"]["rounds"]["t"])
+                return int(json.loads(path.read_text("utf-8"))["bookkeeping"]["rounds"]["clock"]["step"])
             except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
                 continue  # incomplete or damaged: the syncer would use an older one, too
         return None
 
     def evaluations(self) -> list[dict[str, Any]]:
-        """Return all valid rows of evaluations.jsonl, oldest first. Each has these keys:
-
-        seconds       since the evaluator's first start in this run
-        t             global step
-        part, size    held-out part (A or B); small: on a few windows, full: at version 0 and at the end
-        val_loss      nats per byte; with --model per token
-        perplexity    only with --model
-        cpu_seconds   CPU time of this evaluation
-        versions      of each fragment; only in the rows that compete for the best checkpoint
-        """
+        """Return all valid rows of evaluations.jsonl, oldest first. Each has the fields of an `EvaluationRow`."""
         try:
             return parse_evaluations(self.evaluations_file.read_bytes().splitlines())
         except FileNotFoundError:
@@ -367,10 +361,8 @@ def parse_evaluations(lines: Iterable[bytes]) -> list[dict[str, Any]]:
     """Parse lines of evaluations.jsonl, skipping those that are invalid or incomplete."""
     rows = []
     for line in lines:
-        with suppress(ValueError, RecursionError):
-            row = json.loads(line.decode("utf-8", "replace"))
-            if isinstance(row, dict) and all(isinstance(row.get(name), kind) for name, kind in _EVALUATION.items()):
-                rows.append(row)
+        with suppress(ValueError):
+            rows.append(msgspec.to_builtins(stored.decode(line, EvaluationRow)))
     return rows
 
 

@@ -19,6 +19,7 @@ from typing import Any
 from decoupled_diloco.common.config import HEARTBEAT_SECONDS, LearnerConfig, SyncerConfig
 from decoupled_diloco.common.errors import DilocoError, MergeFailed
 from decoupled_diloco.common.net.messages import EVERYONE, MAX_CALLS, Message, Plane, SyncerHeartbeat, Who
+from decoupled_diloco.common.run import stored
 from decoupled_diloco.common.run.tape import TapeWriter
 from decoupled_diloco.learner.protocol.core import LearnerCore
 from decoupled_diloco.learner.protocol.heartbeat import ByteCounts
@@ -27,7 +28,7 @@ from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Joined, Mailbox, PublicFragment
 from decoupled_diloco.monitor.plan.request import Machine
 from decoupled_diloco.syncer.guard import Guard
-from decoupled_diloco.syncer.model.global_model import GlobalModel, MergeResult
+from decoupled_diloco.syncer.model.global_model import GlobalModel, MergeResult, Snapshot
 from decoupled_diloco.syncer.protocol.actions import (
     AppendLog,
     End,
@@ -42,6 +43,7 @@ from decoupled_diloco.syncer.protocol.actions import (
     StartMerge,
     StoreLength,
 )
+from decoupled_diloco.syncer.protocol.bookkeeping import Bookkeeping
 from decoupled_diloco.syncer.protocol.core import SyncerCore
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.protocol.leader import Leader
@@ -98,14 +100,20 @@ class VirtualStorage:
     """Duration of a write. An entry is durable after half of it, so a kill can separate it from its publication."""
     away_until: float = 0.0
     """Writes wait until this time."""
-    checkpoint: Save | None = None
+    snapshot: Snapshot | None = None
+    bookkeeping: Bookkeeping | None = None
+    """The newest checkpoint. Version 0 has no bookkeeping."""
     entries: dict[int, Records] = field(default_factory=dict)
+
+    @property
+    def log_position(self) -> int:
+        return self.bookkeeping.log_position if self.bookkeeping else 0
 
     def save(self, checkpoint: Save) -> None:
         """Replace the checkpoint, and truncate the log to the previous one."""
-        covered = self.checkpoint.bookkeeping.get("log_position", 0) if self.checkpoint else 0
-        self.entries = {number: records for number, records in self.entries.items() if number > covered}
-        self.checkpoint = checkpoint
+        self.entries = {number: records for number, records in self.entries.items() if number > self.log_position}
+        self.snapshot = checkpoint.snapshot
+        self.bookkeeping = stored.decode(stored.encode(checkpoint.bookkeeping), Bookkeeping)
 
 
 def payload_bytes(message: Message) -> int:
@@ -160,7 +168,7 @@ class VirtualNetwork:
         self.rounds, self.store = rounds, store
         self.storage, self.is_down = storage, False
         if storage is not None:
-            storage.save(Save(store.model.snapshot(), {}, 0))
+            storage.snapshot = store.model.snapshot()
         self.tape_of: Callable[[int], TapeWriter | None] = lambda _: None
         """Opens the tape of a restarted syncer, given its term."""
         self.at_finish: Callable[[], object] = lambda: None
@@ -203,18 +211,18 @@ class VirtualNetwork:
     def restart_syncer(self, steps: int = 0) -> None:
         """Start a new syncer from the storage. `steps` changes the run's length, as --steps does."""
         old, model, storage = self.syncer, self.store.model, self.storage
-        if storage is None or storage.checkpoint is None:
+        if storage is None or storage.snapshot is None:
             raise ValueError("a syncer cannot restart without storage")
-        term, saved = old.leader.term + 1, storage.checkpoint
+        term = old.leader.term + 1
         settings = replace(old.settings, steps=steps or old.settings.steps)
         config = replace(old.config, settings=settings, open_length=not old.steps)
         leader = Leader(config, term, term, self.now, self.heartbeat_seconds, guard=old.leader.guard)
-        model = GlobalModel(model.plan, config.settings, saved.snapshot, model.static)
+        model = GlobalModel(model.plan, config.settings, storage.snapshot, model.static)
         FragmentStore.__init__(self.store, model, term)  # resets its state, but keeps a subclass's behavior
-        entries = [entry for entry in storage.entries.items() if entry[0] > saved.bookkeeping.get("log_position", 0)]
+        entries = [entry for entry in storage.entries.items() if entry[0] > storage.log_position]
         self.rounds = Rounds(config.settings, self.rounds.sizes, term, self.tape_of(term))
         core = self.syncer = SyncerCore(leader, self.rounds, self.store, self.now)
-        resumed = core.wal.replay(self.store, saved.bookkeeping or None, entries)
+        resumed = core.wal.replay(self.store, copy.deepcopy(storage.bookkeeping), entries)
         if resumed is not None:
             core.resume(resumed, self.now, self.now)
         if core.end_of_run.model_hash:
@@ -262,7 +270,6 @@ class VirtualNetwork:
                     self._unless_killed(self.now + latency, partial(self._read, entry))
                 case Save() as save if self.storage is not None:
                     written_at = max(self.now, self.storage.away_until) + self.storage.latency_seconds
-                    save = replace(save, bookkeeping=copy.deepcopy(save.bookkeeping))
                     self._unless_killed(written_at, partial(self.storage.save, save))
                 case Event("outlier", fields):
                     self.outliers.add(fields["learner"])

@@ -21,14 +21,13 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
-
-from msgspec.structs import astuple
+from typing import NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, MAX_DATASET_SIZE
 from ...common.data.corpus import LEASED_RANGES, MAX_POSITION, MAX_READERS, Corpus, Lease, ReadCounts
 from ...common.data.ranges import Range, covered_starts, joined, size_of, split, without, without_sorted
 from ...common.net.messages import Who
+from ...common.schema import Record
 
 REPORT_SECONDS = 2 * HEARTBEAT_SECONDS
 """A reader of shards keeps its rows for this long and one more step, since it may have read them after its report."""
@@ -84,6 +83,18 @@ class _Reader:
     @property
     def committed_rows(self) -> int:
         return self.rows_for(self.committed_seconds)
+
+
+class SavedLease(Record, frozen=True, kw_only=True):
+    who: Who
+    ranges: tuple[Range, ...] = ()
+
+
+class SavedAllocator(Record, frozen=True, kw_only=True):
+    corpus: Corpus
+    unread: tuple[Range, ...]
+    counts: ReadCounts = ReadCounts()
+    leases: tuple[SavedLease, ...] = ()
 
 
 class Allocator:
@@ -399,17 +410,16 @@ class Allocator:
                 rows += max(0, self._shard_rows - first_row) + whole_shards * self._shard_rows + last_row
         return rows
 
-    def to_json(self) -> dict[str, Any]:
+    def to_record(self) -> SavedAllocator:
         # The leases of shards are not kept, because the readers' cursors tell the next syncer where they are.
-        leases = [[*who, each.ranges] for who, (each,) in self.learners.items()] if self.corpus.is_table else []
-        return {"corpus": astuple(self.corpus), "unread": self.unread, "counts": astuple(self.counts), "leases": leases}
+        holders = self.learners if self.corpus.is_table else {}
+        leases = tuple(SavedLease(who=who, ranges=tuple(reader.ranges)) for who, (reader,) in holders.items())
+        return SavedAllocator(corpus=self.corpus, unread=tuple(self.unread), counts=self.counts, leases=leases)
 
     @classmethod
-    def from_json(cls, state: Mapping[str, Any]) -> Allocator:
-        corpus = Corpus(*state["corpus"])
-        allocator = cls(corpus.replace(probes=tuple(corpus.probes)))
-        allocator.unread = joined(state["unread"])
-        allocator.counts = ReadCounts(*state["counts"])
-        for name, incarnation, ranges in state["leases"]:
-            allocator.learners[name, incarnation] = [_Reader(ranges=joined(ranges))]
+    def from_record(cls, saved: SavedAllocator) -> Allocator:
+        allocator = cls(saved.corpus)
+        allocator.unread = joined(saved.unread)
+        allocator.counts = saved.counts
+        allocator.learners = {lease.who: [_Reader(ranges=joined(lease.ranges))] for lease in saved.leases}
         return allocator

@@ -8,12 +8,13 @@ sampled hash has the count 2, and the share is 256 / 512.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from math import sqrt
 from statistics import median
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ...common.net.messages import COUNTED_HASHES, MAX_HASH, LoaderKind, Who
+from ...common.schema import Record
 
 MAX_ENTRIES = 4096
 """Limit on the counts of all processes together, which every log entry holds. Beyond it, fewer hashes are sampled."""
@@ -50,9 +51,15 @@ _REMEDIES: dict[LoaderKind, str] = {
 }
 
 
-class _Sample(NamedTuple):
+class _Sample(Record, frozen=True, kw_only=True):
+    who: Who
     loader_kind: LoaderKind
     counts: dict[int, int]
+
+
+class SavedSamples(Record, frozen=True, kw_only=True):
+    max_hash: int = MAX_HASH
+    samples: tuple[_Sample, ...] = ()
 
 
 class Estimate(NamedTuple):
@@ -89,7 +96,7 @@ class DistinctRows:
 
     def record(self, who: Who, loader_kind: LoaderKind, counts: Iterable[tuple[int, int]]) -> None:
         """Store a process's counts since its start, in place of its earlier ones."""
-        self._samples[who] = _Sample(loader_kind, dict(counts))
+        self._samples[who] = _Sample(who=who, loader_kind=loader_kind, counts=dict(counts))
         self._has_changed = True
 
     def estimate(self) -> Estimate | None:
@@ -97,15 +104,14 @@ class DistinctRows:
         self._refresh()
         return self._estimate
 
-    def to_json(self) -> dict[str, Any]:
+    def to_record(self) -> SavedSamples:
         self._refresh()
-        samples = [[*who, kind, list(counts.items())] for who, (kind, counts) in self._samples.items()]
-        return {"limit": self._limit, "samples": samples}
+        return SavedSamples(max_hash=self._limit, samples=tuple(self._samples.values()))
 
-    def load_json(self, saved: Mapping[str, Any]) -> None:
-        self._limit = saved["limit"]
-        for name, incarnation, loader_kind, counts in saved["samples"]:
-            self.record((name, incarnation), loader_kind, counts)
+    def restore(self, saved: SavedSamples) -> None:
+        self._limit = saved.max_hash
+        self._samples = {sample.who: sample for sample in saved.samples}
+        self._has_changed = True
 
     def _refresh(self) -> None:
         if self._has_changed:
@@ -122,9 +128,9 @@ class DistinctRows:
             if index == COUNTED_HASHES or entries > MAX_ENTRIES:
                 self._limit = row - 1
                 break
-        for who, (loader_kind, counts) in list(self._samples.items()):
-            if kept := {row: count for row, count in counts.items() if row <= self._limit}:
-                self._samples[who] = _Sample(loader_kind, kept)
+        for who, sample in list(self._samples.items()):
+            if kept := {row: count for row, count in sample.counts.items() if row <= self._limit}:
+                self._samples[who] = sample.replace(counts=kept)
             else:
                 del self._samples[who]
 
@@ -153,11 +159,11 @@ def _share_alone(samples: list[_Sample], cap: float) -> float:
     """
     sizes = []
     repeats = 0.0
-    for loader_kind, counts in samples:
-        size = sum(min(count, cap) for count in counts.values())
+    for sample in samples:
+        size = sum(min(count, cap) for count in sample.counts.values())
         sizes.append(size)
-        if loader_kind != "shards":  # a shard that repeats itself is probably endless, and not declared so
-            repeats += size - len(counts)
+        if sample.loader_kind != "shards":  # a shard that repeats itself is probably endless, and not declared so
+            repeats += size - len(sample.counts)
     rows = sum(sizes)
     processes = rows**2 / sum(size**2 for size in sizes)  # those with few rows count less
     # With many processes, the sample holds few of their own repeats. Allow for two standard deviations of chance.

@@ -7,11 +7,10 @@ learner. If three more of its speed join, and the job has no accumulation to div
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass
 from fractions import Fraction
-from typing import Any, NamedTuple
-
-from msgspec.structs import astuple
+from typing import NamedTuple
 
 from ...common.config import MAX_DATASET_SIZE, Compensation
 from ...common.data.job import round_up
@@ -32,30 +31,38 @@ class Pace(NamedTuple):
     """Whether `speed` has been measured."""
 
 
+@dataclass(kw_only=True)
 class JobProgress:
-    """Tracks a shared job. Amounts of work are in the unit of `SharedJob.total`.
-
-    Args:
-        job: The size of the work.
-        compensation: See `RunSettings.compensation`.
-        start: The part of the job that a checkpoint has completed.
+    """Tracks a shared job. Amounts of work are in the unit of `SharedJob.total`. The fields are stored.
 
     Attributes:
+        job: The size of the work.
+        compensation: See `RunSettings.compensation`.
         done: The work that counts so far, including that of extra passes.
         remaining: The work that the learners still have to do if they stay as they are.
         passes: Passes over the data by all learners, including steps that did not count. The caller adds to it.
+        epoch_factor: The factor by which the extra passes lengthen the remaining work.
+        effective_learners: The number of equal learners that the active ones amount to.
         fraction_per_second: The part of the job that the learners complete in a second, at their current speeds.
     """
 
-    def __init__(self, job: SharedJob, compensation: Compensation, start: Fraction = Fraction(0)) -> None:
-        self.job = job
-        self.done: float = math.floor(start * job.total) if job.table_size else float(start * job.total)
-        self.remaining = job.total - self.done
-        self.passes = float(start) * job.epochs
+    job: SharedJob
+    compensation: Compensation
+    done: int | float  # rows must still be integers after a resume
+    remaining: int | float
+    passes: float = 0.0
+    epoch_factor: float = 1.0
+    effective_learners: float = 1.0
+
+    def __post_init__(self) -> None:
         self.fraction_per_second = 0.0
-        self._compensation = compensation
-        self._epoch_factor = 1.0
-        self._learners = 1.0
+
+    @classmethod
+    def starting_at(cls, start: Fraction, job: SharedJob, compensation: Compensation) -> JobProgress:
+        """Return the progress of a job of which a script's checkpoint has completed the part `start`."""
+        done = math.floor(start * job.total) if job.table_size else float(start * job.total)
+        passes = float(start) * job.epochs
+        return cls(job=job, compensation=compensation, done=done, remaining=job.total - done, passes=passes)
 
     @property
     def trained_epochs(self) -> float:
@@ -70,7 +77,7 @@ class JobProgress:
     @property
     def _progress(self) -> float:
         """The completed part of `job.total`. With extra passes over the data, each row counts for less."""
-        return max(0.0, self.job.total - self._whole_rows(self.remaining / self._epoch_factor))
+        return max(0.0, self.job.total - self._whole_rows(self.remaining / self.epoch_factor))
 
     def _whole_rows(self, work: float) -> float:
         return round_up(work) if self.job.table_size else work
@@ -81,8 +88,8 @@ class JobProgress:
         return steps * run_steps // self.job.steps
 
     def state(self) -> JobState:
-        keeps_schedule = self._compensation == "off" or self.job.keeps_steps
-        return JobState(self._progress, 1.0 if keeps_schedule else self._learners, self._epoch_factor)
+        keeps_schedule = self.compensation == "off" or self.job.keeps_steps
+        return JobState(self._progress, 1.0 if keeps_schedule else self.effective_learners, self.epoch_factor)
 
     def credit(self, work: float) -> None:
         is_all = work > self.remaining - 1e-6  # sums of fractional steps have rounding errors
@@ -100,24 +107,24 @@ class JobProgress:
             owed_rows: If they read the job's table: the unread rows of the script's own epochs. Otherwise 0.
         """
         step_divisor = math.fsum(each.speed for each in paces) / max(each.speed / each.batch_share for each in paces)
-        wanted = self.job.epoch_factor(step_divisor, self._compensation)
-        work = self.remaining / self._epoch_factor
+        wanted = self.job.epoch_factor(step_divisor, self.compensation)
+        work = self.remaining / self.epoch_factor
         prefers_repeats = self.job.steps <= SHORT_JOB_STEPS or (self.job.has_epochs and self.job.epochs > 1)
         adds_only_unread = math.isfinite(unread_ratio) and not (may_repeat and prefers_repeats)
         if work and adds_only_unread:
             wanted = min(wanted, max(1.0, unread_ratio * self.done / work))
-        if work and not math.isclose(wanted, self._epoch_factor, rel_tol=EPOCH_FACTOR_TOLERANCE):
+        if work and not math.isclose(wanted, self.epoch_factor, rel_tol=EPOCH_FACTOR_TOLERANCE):
             planned = self._whole_rows(work * wanted)
             # The rows of an extra pass must not replace those that a dead learner has left in an earlier one.
             self.remaining = min(max(planned, min(owed_rows, self.remaining)), MAX_DATASET_SIZE)
-            self._epoch_factor = max(1.0, self.remaining / work)
+            self.epoch_factor = max(1.0, self.remaining / work)
 
         # Unequal learners count as 1 / sum(weight ** 2) equal ones, and as one if they divide the batch by weight.
         timed = [each for each in paces if each.is_timed] or paces
         total = math.fsum(each.speed for each in timed)
         batch_share = math.fsum(each.speed * each.batch_share for each in timed) / total
-        self._learners = max(1.0, batch_share / math.fsum((each.speed / total) ** 2 for each in timed))
-        self.fraction_per_second = total / self._epoch_factor / self.job.total
+        self.effective_learners = max(1.0, batch_share / math.fsum((each.speed / total) ** 2 for each in timed))
+        self.fraction_per_second = total / self.epoch_factor / self.job.total
 
     def resize(self, factor: Fraction) -> None:
         """Lengthen or shorten the job, because the run was resumed with `factor` times as many global steps."""
@@ -128,24 +135,4 @@ class JobProgress:
             start_fraction=min(1.0, old.start_fraction / factor),
             start_delay=min(1.0, old.start_delay / factor),
         )
-        self.remaining = max(0, self.remaining + round((self.job.total - old.total) * self._epoch_factor))
-
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "job": astuple(self.job),
-            "done": self.done,
-            "remaining": self.remaining,
-            "passes": self.passes,
-            "epoch_factor": self._epoch_factor,
-            "learners": self._learners,
-        }
-
-    @classmethod
-    def from_json(cls, state: Mapping[str, Any], compensation: Compensation) -> JobProgress:
-        progress = cls(SharedJob(*state["job"]), compensation)
-        progress.done = state["done"]
-        progress.remaining = state["remaining"]
-        progress.passes = state["passes"]
-        progress._epoch_factor = state["epoch_factor"]
-        progress._learners = state["learners"]
-        return progress
+        self.remaining = max(0, self.remaining + round((self.job.total - old.total) * self.epoch_factor))

@@ -14,6 +14,7 @@ from ...common.run.evaluation import Evaluation
 from ...common.run.metrics import LoggedValue
 from ..model.global_model import Snapshot
 from ..rounds.types import ClosedRound
+from .bookkeeping import Bookkeeping
 from .weighting import Weighting
 
 
@@ -56,7 +57,7 @@ class Save:
     """Write a checkpoint once the writer is idle. After the final one, call SyncerCore.finish."""
 
     snapshot: Snapshot
-    bookkeeping: dict[str, Any]
+    bookkeeping: Bookkeeping
     t: int
 
 

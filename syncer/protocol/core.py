@@ -10,10 +10,10 @@ or the ledger, such as heartbeats, keyframes and checkpoints, therefore sees onl
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 from dataclasses import replace
 from operator import le
-from typing import Any
 
 from typing_extensions import assert_never
 
@@ -62,6 +62,7 @@ from .actions import (
     StoreLength,
 )
 from .admission import Admission
+from .bookkeeping import Bookkeeping
 from .delta_receiver import DeltaReceiver
 from .end_of_run import EndOfRun, describe_missing_work
 from .exclusion import LossScreen, is_training_loss
@@ -151,28 +152,28 @@ class SyncerCore:
         self.wal.durable = CriticalState.of(self.rounds)
         self.wal.start_clock(self.rounds.clock.t, now)
 
-    def resume(self, bookkeeping: dict[str, Any], now: float, real: float) -> None:
+    def resume(self, bookkeeping: Bookkeeping, now: float, real: float) -> None:
         """Continue from the bookkeeping that `wal.replay` returned. Call this before any other method."""
-        self.rounds.resume(bookkeeping["rounds"], now)
+        self.rounds.resume(bookkeeping.rounds, now)
         self._publish_start_step()
-        self.loss_should_fall = bookkeeping.get("loss_should_fall")
-        self.store.weigher.load_json(bookkeeping["weigher"])
-        self._screen.load_json(bookkeeping["high_losses"])
-        self._row_check.load_json(bookkeeping["row_check"])
-        if lowest := bookkeeping.get("lowest_evaluation"):
-            self.evaluated(Evaluation.from_json(lowest))
-        self.time_limit.load_json(bookkeeping["time_limit"])
+        self.loss_should_fall = bookkeeping.loss_should_fall
+        self.store.weigher.history = bookkeeping.delta_history
+        self._screen.findings = bookkeeping.high_losses
+        self._row_check = bookkeeping.row_check
+        if bookkeeping.lowest_evaluation is not None:
+            self.evaluated(bookkeeping.lowest_evaluation)
+        self.time_limit.restore(bookkeeping.time_limit)
         was_out_of_time = self.rounds.ending.ended_early == OUT_OF_TIME
-        if was_out_of_time and allows_more_time(self.config.max_time, bookkeeping["time_limit"]["max_seconds"]):
+        if was_out_of_time and allows_more_time(self.config.max_time, bookkeeping.time_limit.max_seconds):
             self.rounds.extend()
         self._start_from_rounds(now)
         if not self.rounds.is_running:
-            self.end_of_run.missing_work = bookkeeping.get("missing_work", "")
+            self.end_of_run.missing_work = bookkeeping.missing_work
         self.status.on_resume(
-            self.rounds, bookkeeping, now, was_stopped=bookkeeping["phase"] == SyncerPhase.STOPPING.value
+            self.rounds, bookkeeping.status, now, was_stopped=bookkeeping.phase == SyncerPhase.STOPPING.value
         )
         # A finished run stays finished, unless a higher --steps or --max-time has returned it to RUNNING.
-        if bookkeeping["phase"] == SyncerPhase.FINISHED.value and self.phase is SyncerPhase.DRAINING:
+        if bookkeeping.phase == SyncerPhase.FINISHED.value and self.phase is SyncerPhase.DRAINING:
             self.finish(real, is_resumed=True)
 
     def finish(self, real: float, *, is_resumed: bool = False) -> None:
@@ -398,7 +399,9 @@ class SyncerCore:
         for metric, step, loss, versions in message.evaluations:
             # Private sites have validation sets of their own, whose losses cannot be compared.
             source = member.name if member.site.startswith(PRIVATE_SITE) else ""
-            self.evaluated(Evaluation(min(step, self.steps), loss, metric, source, versions))
+            self.evaluated(
+                Evaluation(step=min(step, self.steps), loss=loss, metric=metric, source=source, versions=versions)
+            )
         if message.row_sample is not None and member.site == SHARED_SITE:
             self._check_rows(member, message.row_sample)
         if message.values or message.warnings or message.row_sample:
@@ -675,31 +678,30 @@ class SyncerCore:
         step = self.rounds.clock.t
         due_step = self.wal.due_step(step, self.settings.checkpoint_every)
         self.wal.note_checkpoint(step, now)
-        bookkeeping = self._bookkeeping() | {
-            "digests": [model.version_digest(p) for p in range(model.plan.P)],
-            "due_step": due_step,
-            "log_position": self.wal.position,
-            "log_index": self.store.retransmissions.log_index,
-            "log_bytes": self.wal.total_bytes,
-            "training_loss": self.status.training_loss(self.rounds, now),
-        }
-        self.actions.append(Save(model.snapshot(), bookkeeping, step))
+        bookkeeping = self._bookkeeping().replace(
+            digests=tuple(model.version_digest(p) for p in range(model.plan.P)),
+            due_step=due_step,
+            log_position=self.wal.position,
+            log_index=self.store.retransmissions.log_index,
+            log_bytes=self.wal.total_bytes,
+            training_loss=self.status.training_loss(self.rounds, now),
+        )
+        # The bookkeeping refers to live state, which may change before the action is executed.
+        self.actions.append(Save(model.snapshot(), copy.deepcopy(bookkeeping), step))
 
-    def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> dict[str, Any]:
-        status = self.status.to_json(self.rounds, [(each.closed, each.computed_at, each.seconds) for each in merges])
-        return {
-            "phase": (SyncerPhase.FINISHED if self.rounds.ending.state == "drained" else self.phase).value,
-            "term": self.leader.term,
-            "loss_should_fall": self.loss_should_fall,
-            "weigher": self.store.weigher.to_json(),
-            "high_losses": self._screen.to_json(),
-            "row_check": self._row_check.to_json(),
-            "lowest_evaluation": self._lowest_evaluation,
-            "time_limit": self.time_limit.to_json(),
-            "missing_work": self.end_of_run.missing_work,
-            "rounds": self.rounds.to_json([merge.closed for merge in merges]),
-            **(status or {}),
-        }
+    def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> Bookkeeping:
+        return Bookkeeping(
+            status=self.status.to_json(self.rounds, [(each.closed, each.computed_at, each.seconds) for each in merges]),
+            phase=(SyncerPhase.FINISHED if self.rounds.ending.state == "drained" else self.phase).value,
+            loss_should_fall=self.loss_should_fall,
+            delta_history=self.store.weigher.history,
+            high_losses=self._screen.findings,
+            row_check=self._row_check.to_record(),
+            lowest_evaluation=self._lowest_evaluation,
+            time_limit=self.time_limit.to_record(),
+            missing_work=self.end_of_run.missing_work,
+            rounds=self.rounds.to_record([merge.closed for merge in merges]),
+        )
 
     # --- heartbeats --------------------------------------------------------------------------------------------------
     def heartbeat(self, now: float) -> SyncerHeartbeat:

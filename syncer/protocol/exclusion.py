@@ -15,9 +15,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from statistics import median, median_low
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ..rounds.membership import PRIVATE_SITE, Member
+from .bookkeeping import HighLoss
 from .weighting import PEER_SECONDS
 
 MARGIN = 0.1
@@ -58,15 +59,6 @@ def is_training_loss(evaluation: float, members: Collection[Member]) -> bool | N
         return None
     typical = median_low(losses)
     return 0 < typical / SAME_LOSS_RATIO <= evaluation <= typical * SAME_LOSS_RATIO
-
-
-class HighLoss(NamedTuple):
-    """The finding that a learner's loss is far above its peers'."""
-
-    loss: float
-    peer_loss: float
-    is_confirmed: bool
-    """Whether enough independent peers agree to exclude the learner."""
 
 
 class _Streak(NamedTuple):
@@ -178,7 +170,7 @@ class LossScreen:
             is_confirmed |= earlier.is_confirmed
         elif not is_confirmed and not is_lasting:
             return
-        self.findings[name] = HighLoss(loss, median(levels.values()), is_confirmed)
+        self.findings[name] = HighLoss(loss=loss, peer_loss=median(levels.values()), is_confirmed=is_confirmed)
 
     def excluded(self, members: Mapping[str, Member], quorum: int, now: float) -> list[str]:
         """Return the sorted names of the learners to exclude: none, if the others would not form a quorum."""
@@ -191,13 +183,6 @@ class LossScreen:
     def forget(self, name: str) -> None:
         self.findings.pop(name, None)
         self._histories.pop(name, None)
-
-    def to_json(self) -> dict[str, Any]:
-        return dict(self.findings)
-
-    def load_json(self, rows: Mapping[str, Any]) -> None:
-        """Restore the high-loss findings from `to_json`. They stand until enough new losses revise them."""
-        self.findings = {name: HighLoss(*row) for name, row in rows.items()}
 
 
 def _may_answer_soon(member: Member, now: float) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from ...common.net.frames import split
 from ...common.net.messages import Fetch, Keyframe, Update
 from ..model.global_model import GlobalModel
+from .bookkeeping import UpdateLocation
 
 MAX_REQUESTERS = 1024
 MAX_PENDING_CHUNKS = 512
@@ -59,9 +60,12 @@ class Retransmissions:
         return bool(self._pending)
 
     @property
-    def log_index(self) -> list[list[int]]:
-        """[fragment, version, log entry] of each recent update. Checkpoints store it, as replay cannot rebuild it."""
-        return [[*key, entry] for key, entry in self._entries.items()]
+    def log_index(self) -> tuple[UpdateLocation, ...]:
+        """The log entry of each recent update. Checkpoints store it, as replay cannot rebuild it."""
+        return tuple(
+            UpdateLocation(fragment=fragment, version=version, entry=entry)
+            for (fragment, version), entry in self._entries.items()
+        )
 
     def note_logged(self, fragment: int, version: int, entry: int) -> None:
         self._entries[fragment, version] = entry

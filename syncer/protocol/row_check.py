@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
-
-from msgspec.structs import astuple
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from ...common.config import FIRST_LEARNER
 from ...common.net.messages import RowSample, Who
@@ -33,13 +32,13 @@ class Difference(NamedTuple):
     """The learners that must leave the run. If there are none, the message is only a warning."""
 
 
+@dataclass(kw_only=True)
 class RowCheck:
-    """Compares each learner's sample of rows with that of the run's first learner."""
+    """Compares each learner's sample of rows with that of the run's first learner. The fields are stored."""
 
-    def __init__(self) -> None:
-        self._reference: RowSample | None = None
-        self._holders: list[Who] = []
-        """Learners whose samples match the reference. All but the last were present when the last one reported."""
+    reference: RowSample | None = None
+    holders: list[Who] = field(default_factory=list)
+    """Learners whose samples match the reference. All but the last were present when the last one reported."""
 
     def check(self, member: Member, sample: RowSample, members: Membership, *, shares_job: bool) -> Difference | None:
         """Return how a learner's rows differ from the run's, or None if no difference is visible.
@@ -47,17 +46,17 @@ class RowCheck:
         A learner is refused only if the difference is certain to do harm: both datasets are stored tables, and
         either only their labels differ, or their rows are unrelated although the run divides them by index.
         """
-        reference = self._reference = self._reference or sample
-        holders = filter(None, map(members.get, self._holders))
+        reference = self.reference = self.reference or sample
+        holders = filter(None, map(members.get, self.holders))
         peers = [each for each in holders if each.is_present and each is not member]
         differing, matching = _compare(reference, sample)
         if not differing:
-            self._holders = [each.who for each in (*peers, member)]
+            self.holders = [each.who for each in (*peers, member)]
             return None
         is_relabeled = bool(matching) and all("label" in name for name in differing)
         are_tables = sample.is_stored and reference.is_stored and sample.rows == reference.rows
         is_certain = are_tables and (is_relabeled or (shares_job and not matching))
-        other = peers[0].name if peers else self._holders[0][0]
+        other = peers[0].name if peers else self.holders[0][0]
         names = member.name, "its previous process" if other == member.name else other
         message = (_LABELS if matching else _ROWS).format(*names, ", ".join(differing[:3])) + _PRIVATE
 
@@ -65,21 +64,14 @@ class RowCheck:
         has_priority = member.name == FIRST_LEARNER and all(member.joined_at <= each.joined_at for each in peers)
         refused = [member]
         if has_priority or not peers:  # without peers, a refusal would leave the run without learners
-            self._reference = sample
-            self._holders = [member.who]
+            self.reference = sample
+            self.holders = [member.who]
             refused = peers
         return Difference(message, refused if is_certain else [])
 
-    def to_json(self) -> list[Any]:
-        return [
-            self._reference and astuple(self._reference),
-            self._holders[:1],
-        ]  # the others repeat their samples to the next syncer
-
-    def load_json(self, saved: list[Any]) -> None:
-        reference, holders = saved
-        self._reference = RowSample(*reference) if reference else None
-        self._holders = [(name, incarnation) for name, incarnation in holders]
+    def to_record(self) -> RowCheck:
+        # The other holders repeat their samples to the next syncer.
+        return RowCheck(reference=self.reference, holders=self.holders[:1])
 
 
 def _compare(one: RowSample, other: RowSample) -> tuple[list[str], list[str]]:

@@ -12,9 +12,8 @@ outlived the previous syncer, it has trained in between, so that time counts too
 
 from __future__ import annotations
 
-from typing import Any
-
 from ...common.net.messages import TimeBudget
+from ...common.schema import Record
 from ..rounds.lead_times import covering
 from ..rounds.membership import compute_weights
 from ..rounds.rounds import Rounds
@@ -23,6 +22,14 @@ SAVE_SECONDS = 1.0
 """The part of --max-time that is reserved for saving and announcing the final model."""
 MAX_RESERVED_SHARE = 0.25
 """The largest share of --max-time that is reserved for the last rounds, whose estimate relies on learners' reports."""
+
+
+class SavedTime(Record, frozen=True, kw_only=True):
+    max_seconds: float = 0.0
+    used_seconds: float = 0.0
+    reserved_seconds: float = 0.0
+    origin: float | None = None
+    """The Unix time at which the clock would have read 0; None if it was stopped."""
 
 
 class TimeLimit:
@@ -84,22 +91,22 @@ class TimeLimit:
             return None
         return TimeBudget(self.max_seconds, self._training_seconds, self.used_seconds, self._counted_until is not None)
 
-    def to_json(self) -> dict[str, Any]:
+    def to_record(self) -> SavedTime:
         origin = self._origin
         if self._counted_until is not None:
             origin = self._counted_until + self._unix_offset - self.used_seconds
-        return {
-            "max_seconds": self.max_seconds,
-            "used_seconds": self.used_seconds,
-            "reserved_seconds": self._reserved_seconds,
-            "origin": origin,
-        }
+        return SavedTime(
+            max_seconds=self.max_seconds,
+            used_seconds=self.used_seconds,
+            reserved_seconds=self._reserved_seconds,
+            origin=origin,
+        )
 
-    def load_json(self, state: dict[str, Any]) -> None:
+    def restore(self, saved: SavedTime) -> None:
         """Restore everything except the limit, which --max-time may have changed."""
-        self.used_seconds = state["used_seconds"]
-        self._origin = state["origin"]
-        self._reserved_seconds = state["reserved_seconds"]
+        self.used_seconds = saved.used_seconds
+        self._origin = saved.origin
+        self._reserved_seconds = saved.reserved_seconds
 
 
 def _last_rounds_seconds(rounds: Rounds) -> float:

@@ -9,13 +9,14 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean, median_high, median_low
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ...common.config import RunSettings
 from ...common.tensors.fragments import Plan
 from ..model.aggregate import paper_weight, step_scale
 from ..rounds.membership import PRIVATE_SITE, SHARED_SITE, Member
 from ..rounds.types import Contribution
+from .delta_sizes import DeltaHistory, Size
 
 CLIP_RATIO = 2.0
 """A delta is clipped to this multiple of the size that is expected from its peers and from earlier rounds."""
@@ -30,8 +31,6 @@ NEGLIGIBLE_SPEED = 1e-8
 """A delta does not affect the reference size for clipping if it is below NEGLIGIBLE_RATIO times that size, or if its
 RMS per step is at most NEGLIGIBLE_SPEED, which is near the rounding error of f32.
 """
-MAX_STEP_RATIO = 64
-"""When delta sizes are compared, the ratio of their step counts is capped at this, to limit a false count's effect."""
 PEER_SECONDS = 300.0
 """A lone learner's deltas are not clipped. A silent learner still counts as its peer for this long."""
 
@@ -45,29 +44,6 @@ class Weighting(NamedTuple):
     """The factor by which each delta is shortened; 1 if it is not clipped."""
     scale: float = 1.0
     """Factor for the merged delta: `step_scale`, times the share of the data that took part."""
-
-
-class Size(NamedTuple):
-    """The size of a delta: the root mean square of its elements, and the number of inner steps that it covers."""
-
-    rms: float
-    steps: int
-
-    @property
-    def speed(self) -> float:
-        """The delta's RMS per inner step, assuming independent steps: rms / sqrt(steps)."""
-        return self.rms / math.sqrt(self.steps)
-
-    def range_after(self, steps: int) -> tuple[float, float]:
-        """Return the least and the greatest RMS that the same learner would have after `steps` steps.
-
-        Independent steps add up to sqrt(n) times one step, and parallel steps to n times. Training lies in between:
-        with Adam's momentum, the first ten steps are nearly parallel. So a delta of 24 steps may be 3.5 to 12 times as
-        long as a slow peer's delta of 2 steps.
-        """
-        ratio = min(max(steps / self.steps, 1 / MAX_STEP_RATIO), MAX_STEP_RATIO)
-        least, greatest = sorted((ratio, math.sqrt(ratio)))
-        return self.rms * least, self.rms * greatest
 
 
 def data_weights(answers: Sequence[Contribution], members: Mapping[str, Member]) -> list[float]:
@@ -106,10 +82,7 @@ class Weigher:
     def __init__(self, plan: Plan, settings: RunSettings) -> None:
         self._plan = plan
         self._settings = settings
-        self._usual: list[Size | None] = [None] * plan.P
-        """The usual delta size of each fragment, which follows the median of its rounds; None before the first."""
-        self._clipped: set[str] = set()
-        """The learners whose latest delta was clipped."""
+        self.history = DeltaHistory(usual_sizes=[None] * plan.P)
 
     def weigh(self, answers: Sequence[Contribution], members: Mapping[str, Member]) -> Weighting:
         """Return the weighting of a closed round. Call it once per round, in the order in which rounds close.
@@ -130,7 +103,9 @@ class Weigher:
             # Buffers are values, which cannot be shortened. Those of a clipped learner describe a model that the run
             # has rejected: its variances can be thousands of times too high. So they are left out, if there are others.
             weights = data_weights(answers, members)
-            sound = [0.0 if name in self._clipped else weight for name, weight in zip(names, weights, strict=True)]
+            sound = [
+                0.0 if name in self.history.clipped else weight for name, weight in zip(names, weights, strict=True)
+            ]
             weights = sound if any(sound) else weights
         else:
             heard_since = max((member.heard_at for member in members.values()), default=0.0) - PEER_SECONDS
@@ -138,8 +113,8 @@ class Weigher:
             present = {member.name for member in peers}.union(names)
             has_sites = len(set(_sites(peers).values())) > 1
             clips = self._clips(answers, has_peers=len(present) > 1, has_sites=has_sites)
-            self._clipped = (self._clipped & present).difference(names)
-            self._clipped.update(name for name, clip in zip(names, clips, strict=True) if clip < 1)
+            self.history.clipped = (self.history.clipped & present).difference(names)
+            self.history.clipped.update(name for name, clip in zip(names, clips, strict=True) if clip < 1)
             weights = data_weights(answers, members)
             # A site that has missed the round counts as a zero delta, so that a small site cannot take over the model.
             has_all_sites = math.isclose(math.fsum(weights), 1)
@@ -161,8 +136,8 @@ class Weigher:
         * The model's typical fragment. This lets one learner move an expert that its peers leave alone.
         """
         fragment = self._plan.fragments[answers[0].fragment]
-        usual = self._usual[fragment.index]
-        sizes = [Size(answer.norm / math.sqrt(fragment.parameters), answer.steps) for answer in answers]
+        usual = self.history.usual_sizes[fragment.index]
+        sizes = [Size(rms=answer.norm / math.sqrt(fragment.parameters), steps=answer.steps) for answer in answers]
         history = [size for size in (usual, self._typical()) if size is not None]
         moving = [size for size in sizes if size.speed > NEGLIGIBLE_SPEED]
         if not moving:
@@ -185,7 +160,7 @@ class Weigher:
 
         def accepted(size: Size) -> Size:
             # If the median itself is clipped, the usual size still doubles, so a lasting change is accepted in time.
-            return size._replace(rms=max(size.rms * clip(size), NEGLIGIBLE_SPEED))
+            return size.replace(rms=max(size.rms * clip(size), NEGLIGIBLE_SPEED))
 
         upper = _median(voters, median_high)
         tiny = [size for size in moving if size not in voters and not _is_below(size, NEGLIGIBLE_RATIO, history)]
@@ -195,27 +170,19 @@ class Weigher:
             # Sites with easy data converge, and their deltas shrink. That says nothing about the other sites.
             usual = max(usual, accepted(median), key=lambda size: size.speed)
         elif len(tiny) > len(voters):
-            usual = usual._replace(rms=usual.rms * FADE)
+            usual = usual.replace(rms=usual.rms * FADE)
         elif clip(upper) == 1:
             # The history breaks a tie: one of two learners cannot pull the usual size away from the other.
             usual = _median([median, usual, upper], median_low)
         else:
             usual = accepted(median)
-        self._usual[fragment.index] = usual
+        self.history.usual_sizes[fragment.index] = usual
         return [clip(size) for size in sizes]
 
     def _typical(self) -> Size | None:
         """Return the median of the fragments' usual delta sizes, or None if none is known yet."""
-        known = [size for size in self._usual if size is not None]
+        known = [size for size in self.history.usual_sizes if size is not None]
         return _median(known, median_low) if known else None
-
-    def to_json(self) -> dict[str, Any]:
-        return {"usual": list(self._usual), "clipped": sorted(self._clipped)}
-
-    def load_json(self, rows: Mapping[str, Any]) -> None:
-        """Restore the usual delta sizes and the clipped learners from the result of `to_json`."""
-        self._usual = [None if row is None else Size(*row) for row in rows["usual"]]
-        self._clipped = set(rows["clipped"])
 
 
 def _median(sizes: Sequence[Size], pick: Callable[[list[tuple[float, Size]]], tuple[float, Size]]) -> Size:

@@ -7,7 +7,6 @@ entry since the checkpoint, and takes the bookkeeping of the last one.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
@@ -15,10 +14,11 @@ from typing import NamedTuple
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed, SettingError
 from ...common.net.frames import split
 from ...common.net.messages import Receipt, Update
-from ...common.run.tape import Row
+from ...common.run import stored
 from ..model.global_model import MergeResult
 from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound
+from .bookkeeping import Bookkeeping, EntryState, LoggedUpdate, MergedDelta
 from .fragment_store import FragmentStore
 
 MAX_ENTRIES = 1000
@@ -38,29 +38,40 @@ capped at MAX_CHECKPOINT_SECONDS. The log makes every merge durable, so a later 
 """
 MAX_ENTRY_BYTES = 2**28
 """Size limit of a log entry with several updates, since recovery reads a whole entry into memory."""
-_HEADER = ("run", "term", "round_id", "t", "fragment", "version", "base_version", "contributors", "codec", "digest")
+_COPIED = ("run", "term", "round_id", "fragment", "version", "base_version", "codec", "digest")
+"""The fields that an Update and a LoggedUpdate have in common."""
 
 Records = Sequence[bytes | memoryview]
 
 
-def encode_entry(bookkeeping: Row, updates: Sequence[tuple[Update, memoryview]]) -> Records:
+def encode_entry(bookkeeping: Bookkeeping, updates: Sequence[tuple[Update, memoryview]]) -> Records:
     """Return an entry's records. Each update is given as its first chunk and its whole payload, which is not copied."""
-    headers = [{name: getattr(update, name) for name in _HEADER} for update, _ in updates]
-    head = json.dumps({"bookkeeping": bookkeeping, "updates": headers}, separators=(",", ":"))
-    return [head.encode(), *(payload for _, payload in updates)]
+    state = EntryState(bookkeeping=bookkeeping, updates=tuple(_logged(update) for update, _ in updates))
+    return [stored.encode(state), *(payload for _, payload in updates)]
 
 
-def decode_entry(records: Records) -> tuple[Row, list[tuple[Update, memoryview]]]:
+def decode_entry(records: Records) -> tuple[Bookkeeping, list[tuple[Update, memoryview]]]:
     """Parse a log entry into its bookkeeping and its updates, each as (first chunk, payload). Raises Malformed."""
     try:
-        head = json.loads(bytes(records[0]))
-        updates = []
-        for header, payload in zip(head["updates"], records[1:], strict=True):
-            header["contributors"] = tuple(map(tuple, header["contributors"]))
-            updates.append((Update(**header, **split(payload, [0])[0]), memoryview(payload)))
-        return head["bookkeeping"], updates
-    except (LookupError, TypeError, ValueError) as error:
+        state = stored.decode(records[0], EntryState)
+        pairs = zip(state.updates, (memoryview(payload) for payload in records[1:]), strict=True)
+        return state.bookkeeping, [(_first_chunk(logged, payload), payload) for logged, payload in pairs]
+    except (IndexError, ValueError) as error:
         raise Malformed("entry", repr(error)) from error
+
+
+def _logged(update: Update) -> LoggedUpdate:
+    contributors = tuple(
+        MergedDelta(who=(name, incarnation), steps_to=steps, tokens_to=tokens)
+        for name, incarnation, steps, tokens in update.contributors
+    )
+    return LoggedUpdate(step=update.t, contributors=contributors, **{name: getattr(update, name) for name in _COPIED})
+
+
+def _first_chunk(logged: LoggedUpdate, payload: memoryview) -> Update:
+    contributors = tuple((*each.who, each.steps_to, each.tokens_to) for each in logged.contributors)
+    copied = {name: getattr(logged, name) for name in _COPIED}
+    return Update(t=logged.step, contributors=contributors, **copied, **split(payload, [0])[0])
 
 
 class PendingMerge(NamedTuple):
@@ -191,8 +202,8 @@ class WriteAhead:
         self._checkpoint_at = now
 
     def replay(
-        self, store: FragmentStore, bookkeeping: Row | None, entries: Iterable[tuple[int, Records]]
-    ) -> Row | None:
+        self, store: FragmentStore, bookkeeping: Bookkeeping | None, entries: Iterable[tuple[int, Records]]
+    ) -> Bookkeeping | None:
         """Apply the log entries after a checkpoint to its model, holding one entry in memory at a time.
 
         Args:
@@ -208,17 +219,17 @@ class WriteAhead:
 
         """
         if bookkeeping is not None:
-            self.position = bookkeeping["log_position"]
-            self.total_bytes = bookkeeping.get("log_bytes", 0)
-            store.model.restore_digests(bookkeeping["digests"])
-            for row in bookkeeping.get("log_index", ()):
-                store.retransmissions.note_logged(*row)
+            self.position = bookkeeping.log_position
+            self.total_bytes = bookkeeping.log_bytes
+            store.model.restore_digests(bookkeeping.digests)
+            for each in bookkeeping.log_index:
+                store.retransmissions.note_logged(each.fragment, each.version, each.entry)
         for number, records in entries:
             try:
                 bookkeeping, updates = decode_entry(records)
                 for update, payload in updates:
                     store.replay(update, payload, number)
-                if bookkeeping["rounds"]["versions"] != store.model.versions:
+                if list(bookkeeping.rounds.accounts.versions) != store.model.versions:
                     raise Malformed("version", "updates are missing")
             except Malformed as error:
                 raise SettingError(

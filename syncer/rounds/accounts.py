@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any
 
 from ...common.net.messages import Who
-from .ledger import Ledger
+from ...common.schema import Record
+from .ledger import Ledger, SavedLedger
 from .membership import Membership
 from .types import ClosedRound, Contribution
+
+
+class SavedAccounts(Record, frozen=True, kw_only=True):
+    versions: tuple[int, ...]
+    contributors: tuple[tuple[Who, ...], ...]
+    ledger: SavedLedger
+    final_fragments: tuple[int, ...] = ()
+    retired: tuple[Who, ...] = ()
 
 
 class Accounts:
@@ -84,18 +92,18 @@ class Accounts:
             self._retired.discard(who)
 
     # --- recovery ----------------------------------------------------------------------------------------------------
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "versions": list(self.versions),
-            "contributors": list(self.contributors),
-            "final": sorted(self.final),
-            "ledger": self.ledger.to_json(),
-            "retired": sorted(self._retired),
-        }
+    def to_record(self) -> SavedAccounts:
+        return SavedAccounts(
+            versions=tuple(self.versions),
+            contributors=tuple(self.contributors),
+            ledger=self.ledger.to_record(),
+            final_fragments=tuple(sorted(self.final)),
+            retired=tuple(sorted(self._retired)),
+        )
 
-    def load_json(self, rows: dict[str, Any]) -> None:
-        self.versions = list(rows["versions"])
-        self.contributors = [tuple((name, number) for name, number in each) for each in rows["contributors"]]
-        self.final = set(rows["final"])
-        self.ledger.load_json(rows["ledger"])
-        self._retired = {(name, number) for name, number in rows["retired"]}
+    def restore(self, saved: SavedAccounts) -> None:
+        self.versions = list(saved.versions)
+        self.contributors = list(saved.contributors)
+        self.final = set(saved.final_fragments)
+        self.ledger.restore(saved.ledger)
+        self._retired = set(saved.retired)

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
-from typing import Any
 
 from ...common.config import RunSettings
+from ...common.schema import Record
 from .lead_times import RoundPlan
 from .membership import SILENCE_SECONDS, Member, Membership
 from .pacing import Pacing
@@ -52,6 +52,21 @@ class Schedule:
 def about_to_begin(member: Member, now: float) -> bool:
     """Whether a learner joined so recently that it may not have completed its first step."""
     return not member.has_begun and now - member.joined_at < FIRST_STEP_PATIENCE_SECONDS
+
+
+class SavedClock(Record, frozen=True, kw_only=True):
+    round_id: int
+    step: int
+    steps: int
+    initial_steps: int
+    sync_every: int
+    start_step: int = 0
+    sync_choice: str = ""
+    horizon_seconds: float = 0.0
+    opened_early_seconds: float = 0.0
+    initial_learners: int = 0
+    passes_per_step: float = 0.0
+    pacer: str = ""
 
 
 class Clock:
@@ -196,27 +211,34 @@ class Clock:
             self._apply_interval()
 
     # --- recovery ----------------------------------------------------------------------------------------------------
-    def to_json(self, round_id: int) -> dict[str, Any]:
+    def to_record(self, round_id: int) -> SavedClock:
         """Return the clock's state, from which another syncer continues with round `round_id`."""
-        return {
-            "round_id": round_id,
-            "t": self.t,
-            "steps": self.settings.steps,
-            "start": [self.settings.start_step, self.initial_steps],
-            "interval": [self.schedule.H, self.sync_choice],
-            "timing": [self.plan.horizon, self._opened_early_by],
-            "pacing": self.pacing.to_json(),
-        }
+        return SavedClock(
+            round_id=round_id,
+            step=self.t,
+            steps=self.settings.steps,
+            initial_steps=self.initial_steps,
+            sync_every=self.schedule.H,
+            start_step=self.settings.start_step,
+            sync_choice=self.sync_choice,
+            horizon_seconds=self.plan.horizon,
+            opened_early_seconds=self._opened_early_by,
+            initial_learners=self.pacing.initial_learners,
+            passes_per_step=self.pacing.passes_per_step,
+            pacer=self.pacing.pacer.name if self.pacing.pacer else "",
+        )
 
-    def load_json(self, rows: dict[str, Any], members: Membership) -> None:
+    def restore(self, saved: SavedClock, members: Membership) -> None:
         """Restore everything except the length, which --steps may have changed."""
-        self.round_id = rows["round_id"]
-        self.t = min(rows["t"], self.settings.steps)
-        start_step, self.initial_steps = rows["start"]
-        self.settings = replace(self.settings, start_step=min(start_step, self.settings.steps - 1))
-        self._reschedule(*rows["interval"])
-        self.plan.horizon, self._opened_early_by = rows["timing"]
-        self.pacing.load_json(rows["pacing"], members)
+        self.round_id = saved.round_id
+        self.t = min(saved.step, self.settings.steps)
+        self.initial_steps = saved.initial_steps
+        self.settings = replace(self.settings, start_step=min(saved.start_step, self.settings.steps - 1))
+        self._reschedule(saved.sync_every, saved.sync_choice)
+        self.plan.horizon = saved.horizon_seconds
+        self._opened_early_by = saved.opened_early_seconds
+        self.pacing.start_counting(saved.initial_learners, saved.passes_per_step)
+        self.pacing.pacer = members.by_name.get(saved.pacer)
 
 
 def _with_interval(settings: RunSettings, sync_every: int) -> RunSettings:

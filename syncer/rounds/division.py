@@ -8,12 +8,9 @@ from __future__ import annotations
 import math
 import zlib
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
 from fractions import Fraction
-from typing import Any
-
-from msgspec.structs import astuple
 
 from ...common.config import HEARTBEAT_SECONDS, Compensation
 from ...common.data.corpus import MAX_READERS, Assignment, Corpus, DataReport, Lease, ReadCounts
@@ -21,8 +18,8 @@ from ...common.data.job import table_size
 from ...common.data.plan import Quota, SharedJob
 from ...common.data.ranges import Range
 from ...common.net.messages import Who
-from ...common.schema import MAX_COUNT
-from ..data.allocator import Allocator, Demand
+from ...common.schema import MAX_COUNT, Record
+from ..data.allocator import Allocator, Demand, SavedAllocator
 from ..data.progress import JobProgress, Pace
 from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
 from .pacing import ABSENT_LEARNER_SECONDS
@@ -59,6 +56,21 @@ class _Worker:
     """The latest report that has been applied."""
 
 
+class SavedWorker(Record, frozen=True, kw_only=True):
+    who: Who
+    counted_steps: float = 0.0
+    counts: ReadCounts = ReadCounts()
+    quota: Quota | None = None
+
+
+class SavedDivision(Record, frozen=True, kw_only=True):
+    progress: JobProgress | None = None
+    initial_learners: int = 1
+    site: str = SHARED_SITE
+    allocators: tuple[SavedAllocator, ...] = ()
+    workers: tuple[SavedWorker, ...] = ()
+
+
 class Division:
     """Divides the run's job, if the learners share it, and each corpus that they read.
 
@@ -79,7 +91,7 @@ class Division:
 
     def share_job(self, job: SharedJob, learners: int, compensation: Compensation, start: Fraction, site: str) -> None:
         """Make the run's `learners` first learners, and all later ones, share what is left of `job` after `start`."""
-        self.progress = JobProgress(job, compensation, start)
+        self.progress = JobProgress.starting_at(start, job, compensation)
         self._initial_learners = learners
         self._site = site
         if job.table_size:
@@ -340,34 +352,33 @@ class Division:
             del self.allocators[allocator.corpus.key]
 
     # --- recovery ----------------------------------------------------------------------------------------------------
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "progress": None if self.progress is None else self.progress.to_json(),
-            "initial_learners": self._initial_learners,
-            "site": self._site,
-            "allocators": [allocator.to_json() for allocator in self.allocators.values()],
-            "workers": [
-                [*who, each.counted_steps, astuple(each.counts), each.quota and astuple(each.quota)]
+    def to_record(self) -> SavedDivision:
+        return SavedDivision(
+            progress=self.progress,
+            initial_learners=self._initial_learners,
+            site=self._site,
+            allocators=tuple(allocator.to_record() for allocator in self.allocators.values()),
+            workers=tuple(
+                SavedWorker(who=who, counted_steps=each.counted_steps, counts=each.counts, quota=each.quota)
                 for who, each in self._workers.items()
-            ],
-        }
+            ),
+        )
 
-    def load_json(self, state: Mapping[str, Any], compensation: Compensation, now: float) -> None:
-        if state["progress"] is not None:
-            self.progress = JobProgress.from_json(state["progress"], compensation)
-        self._initial_learners = state["initial_learners"]
-        self._site = state["site"]
-        self.allocators = {each.corpus.key: each for each in map(Allocator.from_json, state["allocators"])}
+    def restore(self, saved: SavedDivision, now: float) -> None:
+        self.progress = saved.progress
+        self._initial_learners = saved.initial_learners
+        self._site = saved.site
+        self.allocators = {each.corpus.key: Allocator.from_record(each) for each in saved.allocators}
         if self.progress is not None and (table := self._job_table) is not None:
             table.rows_left = math.ceil(self.progress.remaining)  # or learners that have done their part would go on
-        for name, incarnation, steps, counts, quota in state["workers"]:
-            self._workers[name, incarnation] = _Worker(
-                advanced_at=now, counted_steps=steps, counts=ReadCounts(*counts), quota=quota and Quota(*quota)
+        for each in saved.workers:
+            self._workers[each.who] = _Worker(
+                advanced_at=now, counted_steps=each.counted_steps, counts=each.counts, quota=each.quota
             )
 
-    def continue_streams(self, state: Mapping[str, Any]) -> None:
+    def continue_streams(self, saved: SavedDivision) -> None:
         """Take over another run's place in its shards and streams. Its tables belong to its own job."""
-        allocators = map(Allocator.from_json, state["allocators"])
+        allocators = map(Allocator.from_record, saved.allocators)
         self.allocators |= {each.corpus.key: each for each in allocators if not each.corpus.is_table}
 
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Literal
 
 from ...common.net.messages import Who
+from ...common.schema import Record
 from .membership import Member, Membership
 
 DRAIN_SECONDS = 30.0
@@ -21,6 +22,11 @@ DRAIN_ATTEMPTS times the usual timeout of a request for deltas, whichever is lon
 """
 
 RoundState = Literal["running", "draining", "drained"]
+
+
+class SavedEnding(Record, frozen=True, kw_only=True):
+    ended_early: str = ""
+    unmet_fragments: tuple[int, ...] = ()
 
 
 @dataclass
@@ -90,12 +96,14 @@ class Ending:
         patience = max(DRAIN_SECONDS, DRAIN_ATTEMPTS * attempt_seconds, 2 * response_seconds)
         return now - self._waiting_since >= patience
 
-    def to_json(self) -> dict[str, Any] | None:
-        return None if self.state == "running" else {"ended_early": self.ended_early, "unmet": sorted(self.unmet)}
+    def to_record(self) -> SavedEnding | None:
+        if self.state == "running":
+            return None
+        return SavedEnding(ended_early=self.ended_early, unmet_fragments=tuple(sorted(self.unmet)))
 
-    def load_json(self, saved: dict[str, Any], now: float) -> None:
+    def restore(self, saved: SavedEnding, now: float) -> None:
         """Continue the last rounds of a previous syncer. Their wait begins once the learners are back."""
         self.state = "draining"
         self.ended_at = now
-        self.ended_early = saved["ended_early"]
-        self.unmet = set(saved["unmet"])
+        self.ended_early = saved.ended_early
+        self.unmet = set(saved.unmet_fragments)

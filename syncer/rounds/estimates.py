@@ -6,8 +6,11 @@ from collections import deque
 from statistics import median_low
 from typing import NamedTuple
 
+import msgspec
+
 from ...common.config import HEARTBEAT_SECONDS
 from ...common.net.link_estimate import LinkEstimate
+from ...common.schema import Record
 
 SAMPLES = 7
 """Estimates are medians of this many samples: they ignore a stall, and follow a lasting change after four."""
@@ -23,6 +26,13 @@ class _Upload(NamedTuple):
     ended_at: float
     parameters: float
     bytes: int
+
+
+class SavedUplink(Record, frozen=True, kw_only=True):
+    rtt_seconds: float = 0.0
+    seconds_per_parameter: float = 0.0
+    jitter_seconds: float = 0.0
+    bytes_per_second: float = 0.0
 
 
 class Uplink:
@@ -51,12 +61,15 @@ class Uplink:
     def seconds_per_parameter(self) -> float:
         return self._link.seconds_per_byte
 
-    def to_json(self) -> list[float]:
-        return [self.rtt_seconds, self.seconds_per_parameter, self.jitter_seconds, self.bytes_per_second]
+    def to_record(self) -> SavedUplink:
+        return msgspec.convert(self, SavedUplink, from_attributes=True)
 
-    def load_json(self, row: list[float]) -> None:
+    def restore(self, saved: SavedUplink) -> None:
         """Use the previous syncer's estimates until the first new samples replace them."""
-        self._link.round_trip_seconds, self._link.seconds_per_byte, self.jitter_seconds, self.bytes_per_second = row
+        self._link.round_trip_seconds = saved.rtt_seconds
+        self._link.seconds_per_byte = saved.seconds_per_parameter
+        self.jitter_seconds = saved.jitter_seconds
+        self.bytes_per_second = saved.bytes_per_second
 
     @property
     def has_uploads(self) -> bool:

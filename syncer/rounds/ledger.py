@@ -15,6 +15,7 @@ from typing import Any
 
 from ...common.net.messages import Who
 from ...common.run.metrics import FORGOTTEN
+from ...common.schema import Record
 
 
 @dataclass(frozen=True)
@@ -35,16 +36,23 @@ class TokenAccount:
 
 @dataclass
 class _TokenCounters:
-    """One learner process's token counters. `mark[p]` is the count at its last merged delta of fragment p."""
+    """One learner process's token counters."""
 
+    who: Who
     reported: int = 0
-    mark: list[int] = field(default_factory=list)
+    merged_to: list[int] = field(default_factory=list)
+    """For each fragment, the token count at which the learner's last merged delta ends."""
     merged: list[int] = field(default_factory=list)
-    overwritten: dict[int, int] = field(default_factory=dict)
+    overwritten_to: dict[int, int] = field(default_factory=dict)
     """For each fragment, the token count up to which a new version has overwritten the learner's unmerged work."""
 
     def pending(self, fragment: int) -> int:
-        return self.reported - max(self.mark[fragment], self.overwritten.get(fragment, 0))
+        return self.reported - max(self.merged_to[fragment], self.overwritten_to.get(fragment, 0))
+
+
+class SavedLedger(Record, frozen=True, kw_only=True):
+    open: tuple[_TokenCounters, ...]
+    closed: dict[str, TokenAccount]
 
 
 class Ledger:
@@ -68,7 +76,13 @@ class Ledger:
         copied = Ledger(self._parameters)
         copied._closed = dict(self._closed)
         for who, each in self._open.items():
-            copied._open[who] = _TokenCounters(each.reported, [*each.mark], [*each.merged], dict(each.overwritten))
+            copied._open[who] = _TokenCounters(
+                who=who,
+                reported=each.reported,
+                merged_to=[*each.merged_to],
+                merged=[*each.merged],
+                overwritten_to=dict(each.overwritten_to),
+            )
         return copied
 
     def report(self, who: Who, tokens: int) -> None:
@@ -81,7 +95,7 @@ class Ledger:
 
     def accepts(self, who: Who, fragment: int, tokens_from: int) -> bool:
         """Whether a delta that starts at `tokens_from` is free of overlap with the learner's merged work."""
-        return who not in self._open or tokens_from >= self._open[who].mark[fragment]
+        return who not in self._open or tokens_from >= self._open[who].merged_to[fragment]
 
     def merge(self, who: Who, fragment: int, tokens_from: int, tokens_to: int) -> None:
         """Count a delta's tokens [from, to) as merged, and any between the previous merged delta and it as lost."""
@@ -90,7 +104,7 @@ class Ledger:
         counters = self._counters(who)
         counters.reported = max(counters.reported, tokens_to)
         counters.merged[fragment] += tokens_to - tokens_from
-        counters.mark[fragment] = tokens_to
+        counters.merged_to[fragment] = tokens_to
 
     def overwrite(self, fragment: int, spared: Collection[Who] = ()) -> None:
         """Count the unmerged work on `fragment` as lost to a new version, for all learners except `spared`.
@@ -99,7 +113,7 @@ class Ledger:
         """
         for who, counters in self._open.items():
             if who not in spared:
-                counters.overwritten[fragment] = counters.reported
+                counters.overwritten_to[fragment] = counters.reported
 
     def close(self, who: Who) -> None:
         """Close a departed process's account: count its pending tokens as lost, and add it to its name's totals."""
@@ -125,7 +139,7 @@ class Ledger:
         """Return the tokens reported since the learner's last merge into each of `fragments`, weighted by size."""
         if (counters := self._open.get(who)) is None:
             return 0
-        total = sum(self._parameters[p] * (counters.reported - counters.mark[p]) for p in fragments)
+        total = sum(self._parameters[p] * (counters.reported - counters.merged_to[p]) for p in fragments)
         return total // sum(self._parameters)
 
     def account(self, name: str) -> TokenAccount:
@@ -156,26 +170,17 @@ class Ledger:
         """Return the incarnations of `name` whose accounts are still open."""
         return (who for who in self._open if who[0] == name)
 
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "books": [
-                [*who, b.reported, b.mark, b.merged, sorted(map(list, b.overwritten.items()))]
-                for who, b in sorted(self._open.items())
-            ],
-            "closed": {n: [a.reported, a.merged, a.pending, a.lost] for n, a in sorted(self._closed.items())},
-        }
+    def to_record(self) -> SavedLedger:
+        return SavedLedger(open=tuple(self._open[who] for who in sorted(self._open)), closed=self._closed)
 
-    def load_json(self, rows: dict[str, Any]) -> None:
-        self._open = {
-            (name, incarnation): _TokenCounters(reported, list(mark), list(merged), dict(overwritten))
-            for name, incarnation, reported, mark, merged, overwritten in rows["books"]
-        }
-        self._closed = {name: TokenAccount(*row) for name, row in rows["closed"].items()}
+    def restore(self, saved: SavedLedger) -> None:
+        self._open = {counters.who: counters for counters in saved.open}
+        self._closed = saved.closed
 
     def _counters(self, who: Who) -> _TokenCounters:
         if who not in self._open:
             P = len(self._parameters)
-            self._open[who] = _TokenCounters(0, [0] * P, [0] * P)
+            self._open[who] = _TokenCounters(who=who, merged_to=[0] * P, merged=[0] * P)
         return self._open[who]
 
     def _sum(self, counters: _TokenCounters, *, ended: bool = False) -> TokenAccount:

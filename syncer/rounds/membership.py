@@ -23,8 +23,8 @@ from ...common.hardware import Hardware
 from ...common.net.messages import Delta, LearnerHeartbeat, Who
 from ...common.numerics import weighted_quantile
 from ...common.run.metrics import FORGOTTEN
-from ...common.schema import MAX_COUNT
-from .estimates import StepRate, Uplink
+from ...common.schema import MAX_COUNT, Record
+from .estimates import SavedUplink, StepRate, Uplink
 
 SUMMED = (
     "local_steps",
@@ -43,60 +43,59 @@ Sums = dict[str, Any]
 class LifetimeCounters:
     """Sums each learner's heartbeat counters, such as its steps, across its restarts (incarnations).
 
-    Memory is O(names).
+    Memory is O(names). The fields are stored.
     """
 
     forgotten: int = 0
     """The number of learners whose counters are summed under the key FORGOTTEN."""
-    _ended: dict[str, Sums] = field(default_factory=dict)
-    _present: dict[str, tuple[int, Sums]] = field(default_factory=dict)
+    ended: dict[str, dict[str, int | float]] = field(default_factory=dict)
+    """The sums over each learner's earlier processes."""
+    latest: dict[str, dict[str, int | float]] = field(default_factory=dict)
+    incarnations: dict[str, int] = field(default_factory=dict)
+    """The counters of each learner's latest process, and its incarnation."""
 
     def report(self, heartbeat: LearnerHeartbeat) -> None:
         """Record a heartbeat's counters. A new incarnation implies that the previous one has exited."""
-        incarnation, before = self._present.get(heartbeat.name, (heartbeat.incarnation, _NOTHING))
+        before = self.latest.get(heartbeat.name, _NOTHING)
         row = {name: getattr(heartbeat, name) for name in SUMMED}
-        if incarnation != heartbeat.incarnation:
-            self._ended[heartbeat.name] = _added(self._ended.get(heartbeat.name, _NOTHING), before)
+        has_restarted = self.incarnations.get(heartbeat.name) not in (None, heartbeat.incarnation)
+        if has_restarted:
+            self.ended[heartbeat.name] = self.of(heartbeat.name)
         else:
             row["local_steps"] = max(row["local_steps"], before["local_steps"])
-        self._present[heartbeat.name] = (heartbeat.incarnation, row)
+        self.latest[heartbeat.name] = row
+        self.incarnations[heartbeat.name] = heartbeat.incarnation
 
     def reached(self, who: Who, local_steps: int) -> None:
         """Record the step count stated by a delta, which may exceed the learner's last report."""
-        incarnation, row = self._present.get(who[0], (None, _NOTHING))
-        if incarnation == who[1]:
+        name, incarnation = who
+        if self.incarnations.get(name) == incarnation:
+            row = self.latest[name]
             row["local_steps"] = max(row["local_steps"], local_steps)
 
     def forget(self, name: str) -> None:
         """Remove the counters of `name`, but keep them in the run's totals under the key FORGOTTEN."""
-        self._ended[FORGOTTEN] = _added(self.of(FORGOTTEN), self.of(name))
+        self.ended[FORGOTTEN] = _added(self.of(FORGOTTEN), self.of(name))
         self.forgotten += 1
-        self._ended.pop(name, None)
-        self._present.pop(name, None)
+        self.ended.pop(name, None)
+        self.latest.pop(name, None)
+        self.incarnations.pop(name, None)
 
     def of(self, name: str) -> Sums:
         """Return the counters of `name`, summed over all of its incarnations."""
-        return _added(self._ended.get(name, _NOTHING), self._present.get(name, (0, _NOTHING))[1])
+        return _added(self.ended.get(name, _NOTHING), self.latest.get(name, _NOTHING))
 
     def total(self) -> Sums:
         """Return the counters summed over all learners."""
-        return reduce(_added, map(self.of, {*self._ended, *self._present}), _NOTHING)
-
-    def to_json(self) -> dict[str, Any]:
-        present = {name: list(row) for name, row in self._present.items()}
-        return {"ended": self._ended, "present": present, "forgotten": self.forgotten}
-
-    def load_json(self, rows: dict[str, Any]) -> None:
-        self.forgotten = rows["forgotten"]
-        self._ended = {name: dict(row) for name, row in rows["ended"].items()}
-        self._present = {name: (incarnation, dict(row)) for name, (incarnation, row) in rows["present"].items()}
+        return reduce(_added, map(self.of, {*self.ended, *self.latest}), _NOTHING)
 
 
 _NOTHING: Sums = dict.fromkeys(SUMMED, 0)
 
 
 def _added(one: Sums, other: Sums) -> Sums:
-    return {name: one[name] + other[name] for name in SUMMED}
+    # The sums that an earlier version has stored may lack a counter.
+    return {name: one.get(name, 0) + other.get(name, 0) for name in SUMMED}
 
 
 State = Literal["live", "stalled", "lost", "left", "gone"]
@@ -339,6 +338,12 @@ def _is_stalled(heartbeat: LearnerHeartbeat) -> bool:
     return heartbeat.last_step_age_seconds > max(STALL_FACTOR * heartbeat.step_seconds, SILENCE_SECONDS)
 
 
+class SavedMember(Record, frozen=True, kw_only=True):
+    who: Who
+    has_left: bool = False
+    link: SavedUplink = SavedUplink()
+
+
 @dataclass
 class Membership:
     """The run's learners by name, and the new processes that are waiting for a name to become free."""
@@ -471,14 +476,17 @@ class Membership:
         del self.by_name[name]
         self.counters.forget(name)
 
-    def to_json(self) -> list[Any]:
-        return [[*m.who, m.state == "left", m.link.to_json()] for m in self.by_name.values()]
+    def to_records(self) -> tuple[SavedMember, ...]:
+        members = self.by_name.values()
+        return tuple(SavedMember(who=m.who, has_left=m.state == "left", link=m.link.to_record()) for m in members)
 
-    def load_json(self, rows: list[Any], now: float) -> None:
-        self.most_live = len(rows)  # any of them may have been live
-        for name, incarnation, has_left, link in rows:
-            self.by_name[name] = Member(name, incarnation, now, now, "left" if has_left else "lost", is_restored=True)
-            self.by_name[name].link.load_json(link)
+    def restore(self, saved: Sequence[SavedMember], now: float) -> None:
+        self.most_live = len(saved)  # any of them may have been live
+        for each in saved:
+            state: State = "left" if each.has_left else "lost"
+            member = Member(*each.who, joined_at=now, heard_at=now, state=state, is_restored=True)
+            member.link.restore(each.link)
+            self.by_name[member.name] = member
 
     def typical_step_seconds(self) -> float:
         """Return the median step time of the awaited members, weighted by token rate; 0 while there are none."""

@@ -8,7 +8,6 @@ because it counts the work of all learners instead (division.py).
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 from .membership import Member, Membership
 
@@ -67,14 +66,6 @@ class Pacing:
         # Only the heartbeat itself is exact enough to end the run.
         last_step = run_steps - 1 if ahead else run_steps
         return min(member.claimed_step + ahead, last_step)
-
-    def to_json(self) -> list[Any]:
-        return [self.initial_learners, self.passes_per_step, self.pacer.name if self.pacer else None]
-
-    def load_json(self, row: list[Any], members: Membership) -> None:
-        initial_learners, passes_per_step, pacer = row
-        self.start_counting(initial_learners, passes_per_step)
-        self.pacer = members.by_name.get(pacer)
 
 
 def _choose_pacer(members: Membership, current: Member | None, quorum: int, now: float) -> Member | None:

@@ -16,9 +16,12 @@ import msgspec
 from ...common.config import RunSettings
 from ...common.data.plan import SharedJob
 from ...common.net.messages import LearnerHeartbeat
+from ...common.run import stored
 from ...common.run.tape import Row, TapeWriter
 from ...common.schema import Record
+from .division import SavedDivision
 from .membership import Member
+from .saved import SavedRounds
 from .types import COVERED, Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost
 
 RECORDED: set[str] = set()
@@ -149,6 +152,10 @@ def arguments_of(row: Row) -> dict[str, Any]:
         arguments["job"] = msgspec.convert(row["job"], SharedJob)
     if "delta" in row:
         arguments["delta"] = Contribution(**row["delta"] | {"who": tuple(row["delta"]["who"])})
+    if "saved" in row:
+        arguments["saved"] = stored.convert(row["saved"], SavedRounds)
+    if "division" in row:
+        arguments["division"] = stored.convert(row["division"], SavedDivision)
     return arguments
 
 

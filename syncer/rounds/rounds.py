@@ -30,7 +30,7 @@ from ...common.run.tape import TapeWriter
 from ..data.progress import JobProgress
 from .accounts import Accounts
 from .clock import Clock
-from .division import Division
+from .division import Division, SavedDivision
 from .ending import Ending
 from .former_members import expired
 from .grace import OUTAGE_SECONDS
@@ -40,6 +40,7 @@ from .open_rounds import OpenRounds
 from .outage import Outage
 from .pacing import is_out_of_data
 from .recording import Recorder, recorded
+from .saved import SavedRounds
 from .types import Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost, OpenCall
 
 MANY_MEMBERS = 64
@@ -257,9 +258,9 @@ class Rounds:
         self.clock.pacing.start_counting(initial_learners, job.epochs / steps)
 
     @recorded
-    def continue_streams(self, state: dict[str, Any]) -> None:
-        """Start reading where the run that --init names had got to. `state` is from its `Division.to_json`."""
-        self.division.continue_streams(state)
+    def continue_streams(self, division: SavedDivision) -> None:
+        """Start reading where the run that --init names had got to."""
+        self.division.continue_streams(division)
 
     @recorded
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
@@ -448,40 +449,42 @@ class Rounds:
         )
 
     # --- recovery ----------------------------------------------------------------------------------------------------
-    def to_json(self, merges: Sequence[ClosedRound] = ()) -> dict[str, Any]:
+    def to_record(self, merges: Sequence[ClosedRound] = ()) -> SavedRounds:
         """Return the state from which another syncer continues, as it will be once `merges` are durable.
 
         Open calls and held deltas are not kept. An open round is called again unless a later one has been merged.
+        The result refers to live state, so encode or copy it before the next input.
         """
         accounts = copy.deepcopy(self.accounts) if merges else self.accounts
         for merge in merges:
             accounts.book(merge)
         repeated = [call.round_id for call in self.open.calls.values() if call.round_id > accounts.merged_round]
         live = {member.name for member in self.members.staying()}
-        return {
-            **self.clock.to_json(round_id=min(repeated, default=self.clock.round_id)),
-            **accounts.to_json(),
-            "members": self.members.to_json(),
-            "counters": self.members.counters.to_json(),
-            "division": self.division.to_json(),
-            "live": sorted(live | self.outage.returning),
-            "ending": self.ending.to_json(),
-        }
+        return SavedRounds(
+            clock=self.clock.to_record(round_id=min(repeated, default=self.clock.round_id)),
+            accounts=accounts.to_record(),
+            members=self.members.to_records(),
+            counters=self.members.counters,
+            division=self.division.to_record(),
+            live_learners=tuple(sorted(live | self.outage.returning)),
+            ending=self.ending.to_record(),
+        )
 
     @recorded
-    def resume(self, state: dict[str, Any], now: float) -> None:
-        """Continue from another syncer's `to_json`."""
-        self.members.load_json(state["members"], now)
-        self.members.counters.load_json(state["counters"])
-        self.clock.load_json(state, self.members)
-        self.accounts.load_json(state)
-        self.division.load_json(state["division"], self.settings.compensation, now)
-        self.outage.expect(state["live"], now)
-        if self.shared is not None and self.settings.steps != state["steps"]:
-            self.shared.resize(Fraction(self.settings.steps, state["steps"]))
-        if (ending := state["ending"]) is None:
+    def resume(self, saved: SavedRounds, now: float) -> None:
+        """Continue from another syncer's `to_record`."""
+        saved = copy.deepcopy(saved)  # parts of it become live state, but the tape needs the original
+        self.members.restore(saved.members, now)
+        self.members.counters = saved.counters
+        self.clock.restore(saved.clock, self.members)
+        self.accounts.restore(saved.accounts)
+        self.division.restore(saved.division, now)
+        self.outage.expect(saved.live_learners, now)
+        if self.shared is not None and self.settings.steps != saved.clock.steps:
+            self.shared.resize(Fraction(self.settings.steps, saved.clock.steps))
+        if saved.ending is None:
             return
-        if self.settings.steps > state["steps"]:  # a higher --steps continues a finished run
+        if self.settings.steps > saved.clock.steps:  # a higher --steps continues a finished run
             self.accounts.final.clear()
         else:
-            self.ending.load_json(ending, now)
+            self.ending.restore(saved.ending, now)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from statistics import fmean, median_low
 from typing import Any, NamedTuple
 
+from ...common.schema import Record
 from ..rounds.membership import PRIVATE_SITE, Member
 from ..rounds.types import Contribution
 
@@ -73,6 +74,13 @@ class _Record:
     def is_sound(self) -> bool:
         """Whether most of the recent deltas were unclipped. Only that clears a warning, so that it cannot flap."""
         return len(self.clips) == self.clips.maxlen and median_low(self.clips) == 1
+
+
+class SavedOutliers(Record, frozen=True, kw_only=True):
+    weight_shares: dict[str, float]
+    warnings: dict[str, str]
+    diverged: set[str]
+    merges: int
 
 
 class OutlierMonitor:
@@ -158,15 +166,16 @@ class OutlierMonitor:
             table.pop(name, None)
         self._diverged.discard(name)
 
-    def to_json(self) -> list[Any]:
-        return [dict(self.shares), dict(self.warnings), sorted(self._diverged), self._merges]
+    def to_record(self) -> SavedOutliers:
+        return SavedOutliers(
+            weight_shares=self.shares, warnings=self.warnings, diverged=self._diverged, merges=self._merges
+        )
 
-    def load_json(self, rows: Sequence[Any]) -> None:
-        """Restore the weight shares and warnings from the result of `to_json`."""
-        shares, warnings, diverged, self._merges = rows
-        self.shares = dict(shares)
-        self.warnings = dict(warnings)
-        self._diverged = set(diverged)
+    def restore(self, saved: SavedOutliers) -> None:
+        self.shares = saved.weight_shares
+        self.warnings = saved.warnings
+        self._diverged = saved.diverged
+        self._merges = saved.merges
 
     def _record(self, name: str, incarnation: int) -> _Record:
         record = self._records.get(name)

@@ -6,7 +6,7 @@ The metrics of a run and of its learners are derived here from these sums and fr
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from ...common.net.capacity import mbit
@@ -16,17 +16,10 @@ from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 
 
-@dataclass
-class MetricsTracker:
-    """Accumulates a run's time, uptime, participation and traffic. `parameters` is the model's size, N.
+@dataclass(kw_only=True)
+class RunSums:
+    """The stored fields of a `MetricsTracker`."""
 
-    Run time is counted from the first inner step. That moment moves back whenever a learner reports an earlier one:
-    learners keep training while the syncer is down or disconnected, and that time must count as well.
-    """
-
-    parameters: int
-    steps_between: float
-    """Usual global steps between two merges: the sync interval divided by the number of fragments, but at least 1."""
     merges: int = 0
     contributions: int = 0
     """Number of merged deltas."""
@@ -41,11 +34,25 @@ class MetricsTracker:
     first_merge_seconds: float | None = None
     last_merge_seconds: float | None = None
     """The run time at the latest merge, in seconds; None before the first merge."""
+    counted_step: int = 0
+    """The global step up to which `bytes_f32_allreduce` is counted."""
+    saved_seconds: float = 0.0
+    """The run time at which these sums were stored."""
+
+
+@dataclass
+class MetricsTracker(RunSums):
+    """Accumulates a run's time, uptime, participation and traffic. `parameters` is the model's size, N.
+
+    Run time is counted from the first inner step. That moment moves back whenever a learner reports an earlier one:
+    learners keep training while the syncer is down or disconnected, and that time must count as well.
+    """
+
+    parameters: int
+    steps_between: float
+    """Usual global steps between two merges: the sync interval divided by the number of fragments, but at least 1."""
     first_step_at: float | None = None
     now: float = 0.0
-    _t: int = 0
-    _loaded_seconds: float = 0.0
-    """The run time in the previous syncer's last log entry."""
     _is_paused: bool = False
     _before_pause: tuple[float, float] = (0.0, -math.inf)
     """The run time at `pause`, and what `first_step_at` would be without the pause."""
@@ -70,13 +77,13 @@ class MetricsTracker:
 
     def record_outage(self, now: float, seconds: float) -> None:
         """Record that a learner has trained for `seconds` since the previous syncer's last log entry."""
-        self.first_step_at = now - max(self._run_seconds(now), self._loaded_seconds + seconds)
+        self.first_step_at = now - max(self._run_seconds(now), self.saved_seconds + seconds)
 
     def record_step(self, t: int, live: int) -> None:
         """Add the traffic that data-parallel training would need up to step `t`: 2 (live - 1) 4 N bytes per step."""
-        if t > self._t:
-            self.bytes_f32_allreduce += (t - self._t) * 2 * max(0, live - 1) * 4 * self.parameters
-            self._t = t
+        if t > self.counted_step:
+            self.bytes_f32_allreduce += (t - self.counted_step) * 2 * max(0, live - 1) * 4 * self.parameters
+            self.counted_step = t
 
     def record_merge(self, now: float, *, contributors: int, live: int, typical_seconds: float, seconds: float) -> None:
         self.merges += 1
@@ -106,35 +113,18 @@ class MetricsTracker:
             "bytes_f32_allreduce": self.bytes_f32_allreduce,
         }
 
-    def to_json(self) -> dict[str, Any]:
+    def to_record(self) -> RunSums:
         """Return the sums for a resumed run, with elapsed time in place of process-specific clock readings."""
-        rows = {name: getattr(self, name) for name in _SUMS}
-        return rows | {"elapsed": self._run_seconds(self.now), "t": self._t}
+        sums = RunSums(**{each.name: getattr(self, each.name) for each in fields(RunSums)})
+        return replace(sums, saved_seconds=self._run_seconds(self.now))
 
-    def load_json(self, rows: dict[str, Any], now: float) -> None:
-        for name in _SUMS:
-            setattr(self, name, rows[name])
-        self.first_step_at = now - rows["elapsed"]
-        self._t = rows["t"]
+    def restore(self, saved: RunSums, now: float) -> None:
+        vars(self).update(vars(saved))
+        self.first_step_at = now - saved.saved_seconds
         self.now = now
-        self._loaded_seconds = rows["elapsed"]
 
     def _run_seconds(self, now: float) -> float:
         return 0.0 if self.first_step_at is None else max(0.0, now - self.first_step_at)
-
-
-_SUMS = (
-    "merges",
-    "contributions",
-    "participation_sum",
-    "late_seconds",
-    "longest_gap_seconds",
-    "merge_seconds",
-    "bytes_f32_allreduce",
-    "lost_by_cause",
-    "first_merge_seconds",
-    "last_merge_seconds",
-)
 
 
 def learner_rows(rounds: Rounds) -> list[LearnerMetrics]:

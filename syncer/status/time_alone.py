@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any, NamedTuple
-
-from msgspec.structs import astuple
+from dataclasses import dataclass, field
+from typing import Any
 
 from ...common.hardware import Hardware
 from ...common.net.messages import Who
+from ...common.schema import Record
 from ..rounds.membership import SHARED_SITE, STEP_SECONDS_FLOOR
 from ..rounds.rounds import Rounds
 
@@ -22,10 +22,10 @@ KEPT = 16
 """Only this many of the fastest processes are remembered, because every log entry includes them."""
 
 
-class _Speed(NamedTuple):
+class _Speed(Record, frozen=True, kw_only=True):
     """The measured training speed of one learner process, and its hardware."""
 
-    name: str
+    who: Who
     steps: int
     step_seconds: float
     first_step_seconds: float
@@ -41,19 +41,19 @@ class _Speed(NamedTuple):
         return self.sharers * self.batch / self.step_seconds
 
 
+@dataclass
 class TimeAlone:
     """Estimates the time that the fastest learner would need alone, from the speeds of current and former learners."""
 
-    def __init__(self) -> None:
-        self._speeds: dict[Who, _Speed] = {}
-        self._has_several_datasets = False
+    speeds: list[_Speed] = field(default_factory=list)
+    has_several_datasets: bool = False
 
     def update(self, rounds: Rounds) -> None:
         """Update each learner's measured speed from its latest heartbeat."""
         shared = rounds.shared
         members = rounds.members.by_name.values()
-        speeds = self._speeds
-        self._has_several_datasets |= len({member.site for member in members} - {SHARED_SITE}) > 1
+        speeds = {speed.who: speed for speed in self.speeds}
+        self.has_several_datasets |= len({member.site for member in members} - {SHARED_SITE}) > 1
         for member in members:
             report = member.heartbeat
             if report is None or not (report.mean_step_seconds and report.local_steps):
@@ -65,7 +65,7 @@ class TimeAlone:
             else:
                 continue
             speeds[member.who] = _Speed(
-                name=member.name,
+                who=member.who,
                 steps=report.local_steps,
                 step_seconds=max(report.mean_step_seconds, STEP_SECONDS_FLOOR),
                 first_step_seconds=report.first_step_seconds,
@@ -73,17 +73,17 @@ class TimeAlone:
                 sharers=speeds[member.who].sharers if member.who in speeds else 1,
                 hardware=member.process.hardware,
             )
-        self._speeds = dict(sorted(speeds.items(), key=lambda item: -item[1].potential)[:KEPT])
+        self.speeds = sorted(speeds.values(), key=lambda speed: -speed.potential)[:KEPT]
         in_use = {member.who: member.process.hardware for member in rounds.members.live()}
-        for who in self._speeds.keys() & in_use.keys():
-            speed = self._speeds[who]
-            sharers = sum(map(speed.hardware.overlaps, in_use.values()))
-            self._speeds[who] = speed._replace(sharers=max(speed.sharers, sharers))
+        for index, speed in enumerate(self.speeds):
+            if speed.who in in_use:
+                sharers = sum(map(speed.hardware.overlaps, in_use.values()))
+                self.speeds[index] = speed.replace(sharers=max(speed.sharers, sharers))
 
     def metrics(self, rounds: Rounds) -> dict[str, Any]:
         """Return the `alone_*` fields of `RunMetrics`, or none of them if there is no fair comparison."""
         by_hardware = defaultdict[Hardware, list[_Speed]](list)
-        for speed in self._speeds.values():
+        for speed in self.speeds:
             by_hardware[speed.hardware].append(speed)
         fastest = max(map(_pooled, by_hardware.values()), key=lambda speed: speed.potential, default=None)
         if fastest is None or not fastest.batch:
@@ -98,7 +98,7 @@ class TimeAlone:
             epochs = rounds.shared.trained_epochs - inherited
             steps = epochs / fastest.batch
             work = {"alone_epochs": round(epochs, 6)} if rounds.shared.job.has_epochs else {}
-        elif self._has_several_datasets:
+        elif self.has_several_datasets:
             return {}  # no machine could have done this job
         else:
             steps = rounds.clock.t - rounds.settings.start_step
@@ -108,27 +108,15 @@ class TimeAlone:
         return work | {
             "alone_steps": round(steps),
             "alone_seconds": round(fastest.first_step_seconds + (steps - 1) * fastest.step_seconds, 3),
-            "alone_learner": fastest.name,
+            "alone_learner": fastest.who[0],
             "alone_is_machine": all(hardware.machine != fastest.hardware.machine for hardware in others),
         }
-
-    def to_json(self) -> list[Any]:
-        return [
-            self._has_several_datasets,
-            [[who[1], *speed[:-1], astuple(speed.hardware)] for who, speed in self._speeds.items()],
-        ]
-
-    def load_json(self, state: list[Any]) -> None:
-        self._has_several_datasets, rows = state
-        for incarnation, *values, hardware in rows:
-            speed = _Speed._make([*values, Hardware(*hardware)])
-            self._speeds[speed.name, incarnation] = speed
 
 
 def _pooled(speeds: Sequence[_Speed]) -> _Speed:
     """Average the processes that have run on the same hardware, such as a learner and its restarts."""
     steps = sum(speed.steps for speed in speeds)
-    return max(speeds, key=lambda speed: speed.steps)._replace(
+    return max(speeds, key=lambda speed: speed.steps).replace(
         step_seconds=sum(speed.steps * speed.step_seconds for speed in speeds) / steps,
         batch=sum(speed.steps * speed.batch for speed in speeds) / steps,
         sharers=max(speed.sharers for speed in speeds),

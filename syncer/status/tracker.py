@@ -7,14 +7,18 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Any, NamedTuple
 
+import msgspec
+
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
 from ...common.data.plan import FEW_CYCLES, SHORT_JOB_ADVICE
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed
 from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Who
+from ...common.run import stored
 from ...common.run.metrics import FORGOTTEN, LearnerMetrics, LoggedValue, RunMetrics, Status
+from ...common.schema import Record
 from ...common.tensors.fragments import Plan
 from ...common.units import rounded_time
-from ..data.distinct_rows import LASTING_TOLERANCE, TOLERANCE, DistinctRows
+from ..data.distinct_rows import LASTING_TOLERANCE, TOLERANCE, DistinctRows, SavedSamples
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound, Contribution
@@ -23,10 +27,10 @@ from .announcer import Announcer
 from .description import describe_training
 from .logged_metrics import LoggedMetrics
 from .lost_tokens import LostTokenCauses
-from .outliers import OutlierMonitor
+from .outliers import OutlierMonitor, SavedOutliers
 from .recent_shares import RecentShares
 from .rejections import Rejections
-from .run_metrics import MetricsTracker, learner_metrics, learner_rows, run_metrics
+from .run_metrics import MetricsTracker, RunSums, learner_metrics, learner_rows, run_metrics
 from .run_warnings import RunWarnings
 from .time_alone import TimeAlone
 from .wasted_work import DuplicateWork, ZeroDeltas
@@ -69,6 +73,19 @@ class MetricsResult(NamedTuple):
     rejection: Malformed | None = None
 
 
+class SavedStatus(Record, frozen=True, kw_only=True):
+    """The measurements that outlast a syncer. See common/run/stored.py before you change a field."""
+
+    sums: RunSums
+    logged: dict[str, Any]
+    """The values from `session.log()`, as in summary.json. A learner that has left cannot repeat them."""
+    outliers: SavedOutliers
+    distinct_rows: SavedSamples
+    time_alone: TimeAlone
+    warnings: RunWarnings
+    peak_lr: float = 0.0
+
+
 class StatusTracker:
     """Consumes the syncer's events (the `on_*` methods), and builds a status at each `update`.
 
@@ -109,18 +126,19 @@ class StatusTracker:
         self._zero_deltas = ZeroDeltas([fragment.index for fragment in plan.fragments if not fragment.is_averaged])
         self._description = describe_training(plan.layout, self._config.task)
 
-    def on_resume(self, rounds: Rounds, saved: Mapping[str, Any], now: float, *, was_stopped: bool) -> None:
+    def on_resume(self, rounds: Rounds, state: object, now: float, *, was_stopped: bool) -> None:
         """Restore the measurements that the previous syncer saved with `to_json`."""
         self.lost_causes.resume(rounds, now, was_stopped=was_stopped)
-        self.sums.load_json(saved["metrics"], now)
+        saved = stored.convert(state, SavedStatus)
+        self.sums.restore(saved.sums, now)
         if was_stopped:
             self.sums.pause()
-        self.logged.restore(saved["logged"])
-        self.outliers.load_json(saved["outliers"])
-        self._alone.load_json(saved["status"]["alone"])
-        self._peak_lr = saved["status"]["peak_lr"]
-        self._warnings.load_json(saved["status"]["warnings"])
-        self._distinct_rows.load_json(saved["distinct_rows"])
+        self.logged.restore(saved.logged)
+        self.outliers.restore(saved.outliers)
+        self._alone = saved.time_alone
+        self._peak_lr = saved.peak_lr
+        self._warnings = saved.warnings
+        self._distinct_rows.restore(saved.distinct_rows)
 
     def on_echo(self, real: float) -> None:
         self.echo_at = real
@@ -153,8 +171,8 @@ class StatusTracker:
             self._warnings.report(kind, text, message.name)
         if message.row_counts:
             self._distinct_rows.record(message.who, message.loader_kind, message.row_counts)
-        stored = self.logged.of(message.name)
-        return MetricsResult(new, [name for name, *_ in message.values if name not in stored])
+        kept = self.logged.of(message.name)
+        return MetricsResult(new, [name for name, *_ in message.values if name not in kept])
 
     def on_goodbye(self, rounds: Rounds, goodbye: Goodbye) -> None:
         self.lost_causes.note_departure(rounds, goodbye.name)
@@ -246,13 +264,16 @@ class StatusTracker:
         sums = replace(self.sums)
         for merge in merges:
             _count_merge(sums, rounds, *merge)
-        return {
-            "metrics": sums.to_json(),
-            "logged": self.logged_values(),  # a learner that has left cannot repeat its values
-            "outliers": self.outliers.to_json(),
-            "distinct_rows": self._distinct_rows.to_json(),
-            "status": {"alone": self._alone.to_json(), "peak_lr": self._peak_lr, "warnings": self._warnings.to_json()},
-        }
+        saved = SavedStatus(
+            sums=sums.to_record(),
+            logged=self.logged_values(),
+            outliers=self.outliers.to_record(),
+            distinct_rows=self._distinct_rows.to_record(),
+            time_alone=self._alone,
+            warnings=self._warnings,
+            peak_lr=self._peak_lr,
+        )
+        return dict(msgspec.to_builtins(saved, str_keys=True))
 
     def logged_values(self) -> dict[str, Any]:
         """Return the newest value of each metric from `session.log()`."""

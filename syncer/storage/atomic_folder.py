@@ -2,7 +2,7 @@
 
     NAME/*.safetensors   flat vectors
     NAME/state.json      everything else
-    NAME/manifest.json   {"format": FORMAT, "tag": "", "files": {name: [bytes, BLAKE3]}}
+    NAME/manifest.json   the format, and the size and checksum of each file
 
 A folder is complete while its manifest exists. The manifest is created last, only if absent, and is deleted first.
 """
@@ -10,27 +10,26 @@ A folder is complete while its manifest exists. The manifest is created last, on
 from __future__ import annotations
 
 import errno
-import json
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypeVar
 
 from blake3 import blake3
 
-from ...common.errors import Malformed, SettingError
-from ...common.run.folder import MANIFEST, STATE, TENSORS
+from ...common.errors import Malformed
+from ...common.run import stored
+from ...common.run.folder import MANIFEST, STATE, TENSORS, ListedFile, Manifest
 from .backend import Bytes, Storage
 from .stall import with_progress
 
 if TYPE_CHECKING:  # `diloco status` reads only the JSON, and must not wait for torch
     from torch import Tensor
 
-FORMAT = 18
-"""The checkpoint format version. Increase it when the content or its meaning changes; other versions are refused."""
+State = TypeVar("State")
 
 
 def write_folder(
-    storage: Storage, name: str, files: Mapping[str, Mapping[str, Tensor]], state: Mapping[str, Any], tag: str = ""
+    storage: Storage, name: str, files: Mapping[str, Mapping[str, Tensor]], state: object, tag: str = ""
 ) -> int:
     """Write a folder durably, and return its size in bytes. Repeating a call is harmless.
 
@@ -38,7 +37,7 @@ def write_folder(
         storage: Where to write.
         name: The folder's key.
         files: The tensors of each file.
-        state: JSON data.
+        state: The record for state.json.
         tag: A prefix for the file names. Writers that may compete for `name` must use different tags.
 
     Raises:
@@ -47,7 +46,7 @@ def write_folder(
     """
     from ...common.tensors.tensor_chunks import tensor_chunks  # noqa: PLC0415
 
-    document = json.dumps(state).encode()
+    document = stored.encode(state)
     listed = {}
 
     def hashed(file: str, chunks: Iterable[Bytes]) -> Iterator[Bytes]:
@@ -57,13 +56,13 @@ def write_folder(
             size += len(chunk)
             checksum.update(chunk)
             yield chunk
-        listed[file] = (size, checksum.hexdigest())
+        listed[file] = ListedFile(size_bytes=size, blake3=checksum.hexdigest())
 
     for file, tensors in files.items():
         chunks = tensor_chunks({key: (each.dtype, each.shape) for key, each in tensors.items()}, tensors.__getitem__)
         storage.upload(f"{name}/{tag}{file}", hashed(file, chunks), sum(each.nbytes for each in tensors.values()))
     storage.upload(f"{name}/{tag}{STATE}", hashed(STATE, [document]), len(document))
-    manifest = json.dumps({"format": FORMAT, "tag": tag, "files": listed}).encode()
+    manifest = stored.encode(Manifest(format=stored.FORMAT, tag=tag, files=listed))
     try:
         storage.create(f"{name}/{MANIFEST}", [manifest])
     except FileExistsError:
@@ -73,40 +72,39 @@ def write_folder(
         for key in storage.list(f"{name}/") if tag else ():
             if not key.startswith((f"{name}/{tag}", f"{name}/{MANIFEST}")):
                 storage.delete(key)
-    return sum(size for size, _ in listed.values())
+    return sum(each.size_bytes for each in listed.values())
 
 
 def read_folder(
-    storage: Storage, name: str, files: Iterable[str] = (TENSORS,)
-) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Read and verify a folder. Return the tensors in `files`, and the content of its state.json.
+    storage: Storage, name: str, kind: type[State], files: Iterable[str] = (TENSORS,)
+) -> tuple[dict[str, Tensor], State]:
+    """Read and verify a folder. Return the tensors in `files`, and its state.json as a record of type `kind`.
 
     Raises:
         Malformed: A file is missing, or differs from what was written.
-        SettingError: The folder has a different format.
+        SettingError: The folder has an unsupported format.
         OSError: The storage failed, which says nothing about the folder.
     """
 
     def checked(file: str) -> Generator[Bytes]:
-        key = f"{name}/{manifest['tag']}{file}"
+        key = f"{name}/{manifest.tag}{file}"
         checksum = blake3()
         with closing(storage.download(key)) as chunks:
             for chunk in with_progress(chunks):
                 checksum.update(chunk)
                 yield chunk
-        if checksum.hexdigest() != manifest["files"][file][1]:
+        if checksum.hexdigest() != manifest.files[file].blake3:
             raise Malformed("damaged", f"{storage}/{key} differs from what was written")
 
     try:
-        manifest = json.loads(storage.get(f"{name}/{MANIFEST}"))
-        _require_format(manifest["format"], f"{storage}/{name}")
-        state = json.loads(b"".join(checked(STATE)))
+        manifest = stored.decode_versioned(storage.get(f"{name}/{MANIFEST}"), Manifest, f"{storage}/{name}")
+        state = stored.decode(b"".join(checked(STATE)), kind)
         tensors = {}
         for file in files:
             from .tensor_file import read_tensors  # noqa: PLC0415
 
             with closing(checked(file)) as content:
-                tensors.update(read_tensors(content, manifest["files"][file][0]))
+                tensors.update(read_tensors(content, manifest.files[file].size_bytes))
         return tensors, state
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
         if isinstance(error, OSError):
@@ -117,20 +115,9 @@ def read_folder(
 
 
 def check_format(storage: Storage, name: str) -> None:
-    """Raise SettingError if a folder has a different format. A missing or damaged one is left to `read_folder`."""
-    try:
-        found = json.loads(storage.get(f"{name}/{MANIFEST}"))["format"]
-    except (FileNotFoundError, ValueError, LookupError, TypeError):
-        return
-    _require_format(found, f"{storage}/{name}")
-
-
-def _require_format(found: object, folder: str) -> None:
-    if found != FORMAT:
-        raise SettingError(
-            f"{folder} has format {found}, but this version of the package reads format {FORMAT}; use the version "
-            "that wrote it to finish the run, or to export its model for a new run (see docs/operate/upgrade.md)"
-        )
+    """Raise SettingError if a folder has an unsupported format. A missing or damaged one is left to `read_folder`."""
+    with suppress(FileNotFoundError, ValueError):
+        stored.decode_versioned(storage.get(f"{name}/{MANIFEST}"), Manifest, f"{storage}/{name}")
 
 
 def remove_folder(storage: Storage, name: str) -> None:

@@ -7,17 +7,20 @@ not delete those. Replaying them gives exactly the evaluated weights, and a new 
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from operator import le
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from ...common.errors import Malformed, SettingError
+from ...common.run import stored
 from ...common.run.evaluation import Evaluation
 from ...common.run.folder import CHECKPOINT, MANIFEST
+from ...common.schema import Record
+from ...common.tensors.fragments import Layout, Plan, Provenance, TensorSpec
+from ..protocol.bookkeeping import Bookkeeping
 from .atomic_folder import read_folder
 from .backend import Storage
 from .log import Log
@@ -25,7 +28,47 @@ from .log import Log
 BEST = "best.json"
 Wanted = int | Literal["best"]
 """Selects a stored model: by its global step, or 'best' for the lowest evaluation loss."""
-_INVALID = (LookupError, TypeError, ValueError, OverflowError, RecursionError)
+
+
+class VersionZeroState(Record, frozen=True, kw_only=True):
+    """The state.json of a run's initial model."""
+
+    run: str
+    plan_digest: str
+    fragments: int
+    tensors: tuple[TensorSpec, ...]
+    provenance: Provenance
+
+    @classmethod
+    def of(cls, run: str, plan: Plan) -> VersionZeroState:
+        layout = plan.layout
+        return cls(
+            run=run, plan_digest=plan.digest, fragments=plan.P, tensors=layout.tensors, provenance=layout.provenance
+        )
+
+    @property
+    def layout(self) -> Layout:
+        return replace(Layout.of_tensors(self.tensors), provenance=self.provenance)
+
+
+class CheckpointState(Record, frozen=True, kw_only=True):
+    """The state.json of a checkpoint."""
+
+    run: str
+    plan_digest: str
+    versions: tuple[int, ...]
+    bookkeeping: Bookkeeping
+    saved_at: float
+    tensor_bytes: int
+    evaluation: Evaluation | None = None
+
+
+class BestRecord(Record, frozen=True, kw_only=True):
+    """The content of best.json. See `KeptModel` for the fields."""
+
+    evaluation: Evaluation | None = None
+    checkpoint: str | None = None
+    log_upto: int = 0
 
 
 class FolderName(NamedTuple):
@@ -83,30 +126,23 @@ class KeptModel:
         return range((self.checkpoint.position if self.checkpoint else 0) + 1, self.log_upto + 1)
 
 
-def describe_checkpoint(name: FolderName, state: dict[str, Any]) -> KeptModel:
-    """Summarize the content of a checkpoint's state.json. Raises Malformed."""
-    try:
-        bookkeeping = state["bookkeeping"]
-        evaluation = state["evaluation"]
-        loss = bookkeeping.get("training_loss")
-        return KeptModel(
-            step=int(bookkeeping.get("rounds", {}).get("t", 0)),
-            versions=tuple(state["versions"]),
-            checkpoint=name,
-            due_step=int(bookkeeping.get("due_step", 0)),
-            size_bytes=int(state["tensor_bytes"]),
-            log_bytes=int(bookkeeping.get("log_bytes", 0)),
-            training_loss=None if loss is None else float(loss),
-            evaluation=Evaluation.from_json(evaluation) if evaluation else None,
-        )
-    except (*_INVALID, AttributeError) as error:
-        raise Malformed("damaged", f"{name} lacks {error}") from error
+def describe_checkpoint(name: FolderName, state: CheckpointState) -> KeptModel:
+    return KeptModel(
+        step=state.bookkeeping.rounds.clock.step,
+        versions=state.versions,
+        checkpoint=name,
+        due_step=state.bookkeeping.due_step,
+        size_bytes=state.tensor_bytes,
+        log_bytes=state.bookkeeping.log_bytes,
+        training_loss=state.bookkeeping.training_loss,
+        evaluation=state.evaluation,
+    )
 
 
 def read_checkpoint(storage: Storage, name: FolderName) -> KeptModel | None:
     """Describe a checkpoint without reading its tensors. Returns None if it is damaged. Raises OSError."""
     try:
-        return describe_checkpoint(name, read_folder(storage, str(name), files=())[1])
+        return describe_checkpoint(name, read_folder(storage, str(name), CheckpointState, files=())[1])
     except Malformed:
         return None
 
@@ -134,17 +170,16 @@ def locate(evaluation: Evaluation, checkpoints: Sequence[KeptModel], log: Log, l
 
 def write_best(storage: Storage, best: KeptModel) -> None:
     checkpoint = str(best.checkpoint) if best.checkpoint else None
-    content = {"evaluation": best.evaluation, "checkpoint": checkpoint, "log": best.log_upto}
-    storage.put(BEST, json.dumps(content).encode())
+    record = BestRecord(evaluation=best.evaluation, checkpoint=checkpoint, log_upto=best.log_upto)
+    storage.put(BEST, stored.encode(record))
 
 
 def read_best(storage: Storage) -> KeptModel | None:
     """Return the model that best.json names; None if that file is missing or damaged. Raises OSError."""
-    with suppress(FileNotFoundError, *_INVALID):
-        content = json.loads(storage.get(BEST))
-        name = content["checkpoint"]
-        checkpoint = FolderName(CHECKPOINT, *map(int, str(name).split("-")[1:])) if name else None
-        return best_model(Evaluation.from_json(content["evaluation"]), checkpoint, int(content["log"]))
+    with suppress(FileNotFoundError, TypeError, ValueError):
+        best = stored.decode(storage.get(BEST), BestRecord)
+        checkpoint = FolderName(CHECKPOINT, *map(int, best.checkpoint.split("-")[1:])) if best.checkpoint else None
+        return best_model(best.evaluation, checkpoint, best.log_upto) if best.evaluation else None
     return None
 
 

@@ -17,10 +17,9 @@ import shutil
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -32,14 +31,16 @@ from ...common.log import get_logger
 from ...common.run.evaluation import Evaluation
 from ...common.run.folder import CHECKPOINT, MANIFEST, TENSORS, VERSION_ZERO
 from ...common.tensors.fragmentation import balanced_plan
-from ...common.tensors.fragments import Layout, Provenance
 from ..model.global_model import GlobalModel, Snapshot
 from ..protocol.admission import plan_for
+from ..protocol.bookkeeping import Bookkeeping
 from .atomic_folder import read_folder, remove_folder, write_folder
 from .backend import CHUNK_BYTES, FolderStorage, Storage, patiently, reported
 from .catalog import (
+    CheckpointState,
     FolderName,
     KeptModel,
+    VersionZeroState,
     describe_checkpoint,
     list_folders,
     list_steps,
@@ -65,7 +66,7 @@ class Checkpoint:
 
     number: int
     snapshot: Snapshot
-    bookkeeping: dict[str, Any]
+    bookkeeping: Bookkeeping
     warnings: tuple[str, ...]
     """One warning per newer checkpoint that was skipped as damaged."""
 
@@ -75,7 +76,7 @@ class Restored:
     """A run restored from storage."""
 
     state: GlobalModel
-    bookkeeping: dict[str, Any] | None = None
+    bookkeeping: Bookkeeping | None = None
     """The checkpoint's non-tensor state, such as rounds and ledger; None if the model was restored from version 0."""
     warnings: tuple[str, ...] = ()
 
@@ -108,13 +109,11 @@ class Checkpoints:
 
     def write_version_zero(self, model: GlobalModel, copy_to: Storage | None = None) -> None:
         """Make version 0 of a run durable, once. Raises a DilocoError if the run has one, or the storage fails."""
-        plan = model.plan
         files = {
             TENSORS: {f"public.{p}": vector for p, vector in enumerate(model.public)},
             STATIC: {"static": _raw(model.static)} if model.static else {},
         }
-        state = {"run": model.settings.run, "plan_digest": plan.digest, "layout": plan.layout.to_wire(), "P": plan.P}
-        state["provenance"] = asdict(plan.layout.provenance)
+        state = VersionZeroState.of(model.settings.run, model.plan)
         seeded = f"{self.storage} already holds version 0 of a run and is never seeded again; restart to resume it"
         with reported(self.storage):
             patiently(self._remove_leftovers)
@@ -137,7 +136,7 @@ class Checkpoints:
         return bool(self.storage.list(f"{VERSION_ZERO}/{MANIFEST}") or self.storage.list(CHECKPOINT))
 
     # --- checkpoints -------------------------------------------------------------------------------------------------
-    def save(self, snapshot: Snapshot, bookkeeping: Mapping[str, Any]) -> tuple[int, int]:
+    def save(self, snapshot: Snapshot, bookkeeping: Bookkeeping) -> tuple[int, int]:
         """Write one checkpoint durably, and return its number and size.
 
         The previous checkpoint and the log since then are kept, in case this one gets damaged; older ones are thinned.
@@ -149,20 +148,20 @@ class Checkpoints:
             for p, (public, residual, state) in enumerate(fragments)
             for name, tensor in dict(public=public, residual=residual, **state).items()
         }
-        state = {
-            "run": snapshot.run,
-            "plan_digest": snapshot.plan_digest,
-            "versions": list(snapshot.versions),
-            "bookkeeping": dict(bookkeeping),
-            "saved_at": time.time(),
-            "tensor_bytes": sum(tensor.nbytes for tensor in tensors.values()),
-            "evaluation": self._evaluation,
-        }
-        name, older, size = self._write(CHECKPOINT, bookkeeping.get("log_position", 0), tensors, state)
+        record = CheckpointState(
+            run=snapshot.run,
+            plan_digest=snapshot.plan_digest,
+            versions=snapshot.versions,
+            bookkeeping=bookkeeping,
+            saved_at=time.time(),
+            tensor_bytes=sum(tensor.nbytes for tensor in tensors.values()),
+            evaluation=self._evaluation,
+        )
+        name, older, size = self._write(CHECKPOINT, bookkeeping.log_position, tensors, record)
         kept = self._intact or max(set(older) - set(self._damaged), default=None)
         self._intact = name
         self.saved_at = time.time()
-        self._described[name] = describe_checkpoint(name, state)
+        self._described[name] = describe_checkpoint(name, record)
         with _pruning():
             self._thin([*older, name], previous=kept)
         return name.number, size
@@ -263,36 +262,35 @@ class Checkpoints:
         return None
 
     def _read(self, folder: FolderName, damaged: Iterable[str]) -> Checkpoint:
-        tensors, state = read_folder(self.storage, str(folder))
+        tensors, state = read_folder(self.storage, str(folder), CheckpointState)
         try:
-            fragments: list[dict[str, Tensor]] = [{} for _ in state["versions"]]
+            fragments: list[dict[str, Tensor]] = [{} for _ in state.versions]
             for name, tensor in tensors.items():
                 kind, _, p = name.rpartition(".")
                 fragments[int(p)][kind] = tensor
             snapshot = Snapshot(
-                run=state["run"],
-                plan_digest=state["plan_digest"],
-                versions=tuple(state["versions"]),
+                run=state.run,
+                plan_digest=state.plan_digest,
+                versions=state.versions,
                 public=tuple(tensors.pop("public") for tensors in fragments),
                 residual=tuple(tensors.pop("residual") for tensors in fragments),
                 optimizer_state=tuple(fragments),
             )
-            bookkeeping = state["bookkeeping"]
-            self.saved_at = state["saved_at"]
-            self._evaluation = describe_checkpoint(folder, state).evaluation
-        except (KeyError, IndexError, TypeError) as error:
+        except LookupError as error:
             raise Malformed("damaged", f"{self.storage}/{folder} lacks {error}") from error
+        self.saved_at = state.saved_at
+        self._evaluation = state.evaluation
         self._intact = folder
         number = folder.number
         warnings = tuple(f"{error}; checkpoint {number} is used instead" for error in damaged)
-        return Checkpoint(number=number, snapshot=snapshot, bookkeeping=bookkeeping, warnings=warnings)
+        return Checkpoint(number=number, snapshot=snapshot, bookkeeping=state.bookkeeping, warnings=warnings)
 
     def restore(self, settings: RunSettings) -> Restored | None:
         """Return the run's newest stored state, or None if it was never seeded.
 
         Raises:
             SettingError: Version 0 is damaged or missing, no checkpoint is usable, the stored run or plan differs from
-                `settings`, or the format is different.
+                `settings`, or the format is unsupported.
             OSError: The storage failed.
         """
         return self._restored(self.newest(), settings) if self.is_seeded() else None
@@ -303,12 +301,10 @@ class Checkpoints:
 
     def _restored(self, newest: Checkpoint | None, settings: RunSettings) -> Restored:
         try:
-            tensors, state = read_folder(self.storage, VERSION_ZERO, (STATIC,) if newest else (STATIC, TENSORS))
-            vectors = [tensors[f"public.{p}"] for p in range(state["P"])] if newest is None else []
-            layout = Layout.from_wire(state["layout"])
-            run = state["run"]
-            plan_digest = state["plan_digest"]
-            layout = replace(layout, provenance=Provenance(**state.get("provenance", {})))
+            files = (STATIC,) if newest else (STATIC, TENSORS)
+            tensors, state = read_folder(self.storage, VERSION_ZERO, VersionZeroState, files)
+            vectors = [tensors[f"public.{p}"] for p in range(state.fragments)] if newest is None else []
+            layout = state.layout
         except (Malformed, KeyError) as error:
             raise SettingError(
                 f"version 0 in {self.storage} is damaged ({error}); restore it from a copy, or {LOST_STORAGE_ADVICE}"
@@ -316,10 +312,10 @@ class Checkpoints:
         static = tensors["static"].numpy().tobytes() if "static" in tensors else b""
         # A run keeps its fragments, unless --fragments or a fixed --sync-every asks for a number.
         keeps_fragments = settings.adapts and not settings.fragments
-        plan = balanced_plan(layout, state["P"]) if keeps_fragments else plan_for(layout, settings)
-        if (run, plan_digest) != (settings.run, plan.digest):
+        plan = balanced_plan(layout, state.fragments) if keeps_fragments else plan_for(layout, settings)
+        if (state.run, state.plan_digest) != (settings.run, plan.digest):
             raise SettingError(
-                f"{self.storage} holds run {run!r} with {state['P']} fragments, but the settings say run "
+                f"{self.storage} holds run {state.run!r} with {state.fragments} fragments, but the settings say run "
                 f"{settings.run!r} with {plan.P} fragments (or a different model); resume with the run's own "
                 "settings, or use a different directory"
             )
@@ -350,7 +346,7 @@ class Checkpoints:
         return FolderName(kind, self.log.term, self._numbers[kind], position)
 
     def _write(
-        self, kind: str, position: int, tensors: Mapping[str, Tensor], state: Mapping[str, Any]
+        self, kind: str, position: int, tensors: Mapping[str, Tensor], state: CheckpointState
     ) -> tuple[FolderName, list[FolderName], int]:
         """Write a new folder. Returns its name, the older complete ones, and its size."""
         older, incomplete = list_folders(self.storage, kind)

@@ -8,7 +8,6 @@ long it has not changed.
 from __future__ import annotations
 
 import fcntl
-import json
 import math
 import os
 import socket
@@ -16,12 +15,13 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import IO
 
 from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, SettingError, Superseded
+from ...common.run import stored
 from . import stall
 from .log import Log
 
@@ -59,14 +59,10 @@ class LeaseRecord:
     def parse(data: bytes) -> LeaseRecord | None:
         """Parse a stored lease. Return None if it is damaged; such a lease expires like any other."""
         try:
-            record = LeaseRecord(**json.loads(data))
-            seconds = min(MAX_SECONDS, max(0.1, record.seconds))
-            term = int(record.term)
-            position = int(record.position)
-            steps = int(record.steps)
-            return replace(record, term=term, position=position, steps=steps, seconds=seconds)
-        except (ValueError, TypeError, OverflowError):
+            record = stored.decode(data, LeaseRecord)
+        except ValueError:
             return None
+        return replace(record, seconds=min(MAX_SECONDS, max(0.1, record.seconds)))
 
 
 def process_name() -> str:
@@ -147,7 +143,7 @@ class Lease:
                 self._record = replace(
                     self._record, renewal=renewal, position=self._log.position, state=self._state, steps=self._steps
                 )
-                self._log.storage.put(KEY, json.dumps(asdict(self._record)).encode())
+                self._log.storage.put(KEY, stored.encode(self._record))
         except Superseded:
             raise
         except (OSError, DilocoError) as error:

@@ -4,7 +4,7 @@ Each entry is created only if its number is free. A syncer becomes the leader by
 last entry. That number is the only one that the previous leader would write next, and takeover entries are never
 truncated, so the previous leader can never commit again. No clock is involved.
 
-An entry consists of a BLAKE3 checksum of the rest, the header's length, the header (msgpack), and the records.
+An entry consists of a BLAKE3 checksum of the rest, the header's length, the header (JSON), and the records.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
-import msgpack
 from blake3 import blake3
 
 from ...common.errors import LogDamaged, Superseded
+from ...common.run.stored import FORMAT, Versioned, decode_versioned, encode
 from .stall import note_progress
 
 if TYPE_CHECKING:
@@ -36,6 +36,15 @@ class Entry(NamedTuple):
     term: int
     records: list[memoryview]
     takeovers: Takeovers
+
+
+class EntryHeader(Versioned, frozen=True, kw_only=True):
+    """Precedes an entry's records. Its format keeps an older syncer from taking over a log that it cannot replay."""
+
+    number: int
+    term: int
+    takeovers: dict[int, int]
+    record_bytes: tuple[int, ...] = ()
 
 
 def entry_key(number: int) -> str:
@@ -69,16 +78,20 @@ class Log:
         return sum(after < number <= upto for number in self._numbers()) == max(0, upto - after)
 
     def entry(self, number: int) -> Entry:
-        """Read one entry. Raises FileNotFoundError or LogDamaged."""
+        """Read one entry. Raises FileNotFoundError, LogDamaged, or SettingError for an unsupported format."""
         data = memoryview(self.storage.get(entry_key(number)))
         checksum, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
         if blake3(body).digest() != checksum:
             raise self.damaged(number, "is torn or corrupt")
         start = _LENGTH_BYTES + int.from_bytes(body[:_LENGTH_BYTES], "little")
-        stored_number, term, takeovers, sizes = msgpack.unpackb(body[_LENGTH_BYTES:start], use_list=False)
-        if stored_number != number:
-            raise self.damaged(number, f"is a copy of entry {stored_number}")
-        return Entry(number, term, [body[a:b] for a, b in pairwise(accumulate(sizes, initial=start))], takeovers)
+        try:
+            header = decode_versioned(body[_LENGTH_BYTES:start], EntryHeader, f"{self.storage}/{entry_key(number)}")
+        except ValueError as error:
+            raise self.damaged(number, "has an invalid header") from error
+        if header.number != number:
+            raise self.damaged(number, f"is a copy of entry {header.number}")
+        records = [body[a:b] for a, b in pairwise(accumulate(header.record_bytes, initial=start))]
+        return Entry(number, header.term, records, tuple(header.takeovers.items()))
 
     def take_over(self, *, above: int = 0, after: int | None = None) -> int:
         """Become the leader, and return the new term.
@@ -224,7 +237,11 @@ class Log:
 
 
 def _encode(entry: Entry) -> list[bytes | memoryview]:
-    header = msgpack.packb((entry.number, entry.term, entry.takeovers, [record.nbytes for record in entry.records]))
+    sizes = tuple(record.nbytes for record in entry.records)
+    takeovers = dict(entry.takeovers)
+    header = encode(
+        EntryHeader(format=FORMAT, number=entry.number, term=entry.term, takeovers=takeovers, record_bytes=sizes)
+    )
     parts: list[bytes | memoryview] = [len(header).to_bytes(_LENGTH_BYTES, "little"), header]
     parts += [record.cast("B") for record in entry.records if record.nbytes]
     checksum = blake3()

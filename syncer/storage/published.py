@@ -33,7 +33,7 @@ def read_published(storage: Storage, settings: RunSettings, attempts: int = ATTE
     with suppress(FileNotFoundError):  # only the lease shows that the end of the log is missing
         if (lease := LeaseRecord.parse(storage.get(LEASE))) and checkpoints.log.last() < lease.position:
             raise checkpoints.log.damaged(lease.position, "is missing")
-    entries = checkpoints.log.read(restored.bookkeeping["log_position"] if restored.bookkeeping else 0)
+    entries = checkpoints.log.read(restored.bookkeeping.log_position if restored.bookkeeping else 0)
     records = ((entry.number, entry.records) for entry in entries)
     try:
         WriteAhead().replay(FragmentStore(restored.state, term=1), restored.bookkeeping, records)
@@ -56,7 +56,7 @@ def read_kept(storage: Storage, settings: RunSettings, kept: KeptModel) -> Resto
     try:
         restored = checkpoints.restore_from(kept.checkpoint, settings)
         if restored.bookkeeping is not None:
-            restored.state.restore_digests(restored.bookkeeping["digests"])
+            restored.state.restore_digests(restored.bookkeeping.digests)
         store = FragmentStore(restored.state, term=1)
         for number in kept.log_entries:
             records = checkpoints.log.entry(number).records

@@ -12,6 +12,7 @@ from typing import Any
 from ...common.log import Repeats
 from ..model.global_model import Snapshot
 from ..protocol.actions import Event, RecordEvaluation, Save
+from ..protocol.bookkeeping import Bookkeeping
 from .backend import patiently
 from .checkpoint import Checkpoints
 
@@ -68,10 +69,10 @@ class CheckpointWriter:
         """Whether the first attempt to write the latest snapshot has ended, successfully or not."""
         return self._untried is None
 
-    def submit(self, snapshot: Snapshot, bookkeeping: dict[str, Any], *, t: int = 0) -> None:
+    def submit(self, snapshot: Snapshot, bookkeeping: Bookkeeping, *, t: int = 0) -> None:
         """Queue a snapshot without blocking, replacing any older pending one.
 
-        `bookkeeping` is JSON data. It is copied, so the caller may keep modifying it.
+        `bookkeeping` is copied, so the caller may keep modifying it.
         """
         job = Save(snapshot, copy.deepcopy(bookkeeping), t)
         with self._changed:

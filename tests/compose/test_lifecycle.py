@@ -269,5 +269,5 @@ def test_a_new_run_continues_from_the_best_checkpoint(project: Project) -> None:
     project.up()
     wait_for(lambda: min(project.versions("second-try")) > 0, "the new run merges", START_SECONDS)
     setup = json.loads(project.result("settings.json", "second-try"))
-    assert (setup["run"]["start_step"], setup["task"]["inner_lr"]) == (step, 5e-4)
+    assert (setup["settings"]["start_step"], setup["task"]["inner_lr"]) == (step, 5e-4)
     assert int(project.hash("dd:second-try:metrics")["step"]) > step > 0

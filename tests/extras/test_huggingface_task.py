@@ -50,6 +50,7 @@ from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.seeding import Seeding
 from decoupled_diloco.syncer.storage.atomic_folder import write_folder
 from decoupled_diloco.syncer.storage.backend import open_storage
+from decoupled_diloco.syncer.storage.catalog import VersionZeroState
 from decoupled_diloco.syncer.storage.model_file import check_model_file, read_model, save_model
 from diloco_lab.simulator.replay import replay
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
@@ -621,7 +622,7 @@ def finish(made: RunFolder, model: torch.nn.Module) -> str:
         open_storage(made.path / "global"),
         "version-0",
         {"tensors.safetensors": tensors},
-        {"layout": plan.layout.to_wire(), "P": plan.P},
+        VersionZeroState.of("run", plan),
     )
     (made.path / "summary.json").write_text('{"state": "finished", "t": 5}')
     return str(made.path)

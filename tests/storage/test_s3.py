@@ -20,6 +20,7 @@ from decoupled_diloco.syncer.storage.backend import ObjectStorage, open_storage,
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from facts import assert_mentions
 from logged import logged
+from records import bookkeeping_at
 from run import START_SECONDS, TEXT, Run, wait_until_ended
 from s3_server import S3Server, running_s3
 from states import advance, fresh, leader, reader, seeded, settings
@@ -79,10 +80,10 @@ def test_checkpoints_are_restored_exactly_and_a_deposed_leader_changes_nothing(s
         new = leader(url)
         for _ in range(3):
             advance(model)
-            new.save(model.snapshot(), {})
+            new.save(model.snapshot(), bookkeeping_at())
         before = new.storage.list("")
         with pytest.raises(Superseded):
-            old.save(fresh().snapshot(), {})
+            old.save(fresh().snapshot(), bookkeeping_at())
     assert new.storage.list("") == before
     assert len(new.storage.list("checkpoint-")) == 2 * 3
     restored = reader(url).restore(settings())

@@ -274,7 +274,7 @@ def _check_tape(tape: Path, rounds: Rounds) -> None:
     replayed = ReplayedRounds(read_tape(tape).syncer)
     for number, row in enumerate(replayed.file.rows, 2):
         replayed.take(number, row)
-    assert replayed.rounds.to_json() == rounds.to_json(), "decisions replay from the tape"
+    assert replayed.rounds.to_record() == rounds.to_record(), "decisions replay from the tape"
 
 
 def _check_ledger(rounds: Rounds, network: CheckedNetwork, merged: Intervals) -> None:
@@ -282,12 +282,12 @@ def _check_ledger(rounds: Rounds, network: CheckedNetwork, merged: Intervals) ->
         once = all(earlier[1] <= later[0] for earlier, later in pairwise(intervals))
         assert once, f"no progress is merged twice: {intervals} of fragment {fragment} of {who}"
     ledger, sizes = rounds.accounts.ledger, rounds.sizes
-    for name, incarnation, _, marks, merged_tokens, _ in ledger.to_json()["books"]:
-        who = name, incarnation
+    for counters in ledger.to_record().open:
+        who = counters.who
         for fragment in range(len(sizes)):
             intervals = merged.get((who, fragment), ())
             expected = sum(end - begin for begin, end in intervals), max((end for _, end in intervals), default=0)
-            found = merged_tokens[fragment], marks[fragment]
+            found = counters.merged[fragment], counters.merged_to[fragment]
             assert found == expected, f"the ledger is exact: {found} of fragment {fragment} of {who}, not {expected}"
     ledger.close_all()
     for name in ledger.names():

@@ -139,7 +139,7 @@ def test_a_learner_cut_off_at_the_end_gets_the_final_model_from_a_restarted_sync
     save = Checkpoints.save
 
     def cut_off(checkpoints: Checkpoints, state: Any, bookkeeping: Any) -> Any:
-        if bookkeeping["phase"] == "finished":
+        if bookkeeping.phase == "finished":
             saving.set()
             assert cut.wait(60)
         return save(checkpoints, state, bookkeeping)

@@ -23,6 +23,7 @@ from decoupled_diloco.syncer.protocol.write_ahead import encode_entry
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.lease import Lease
 from decoupled_diloco.syncer.storage.log import Log
+from records import bookkeeping_at
 from safetensors.numpy import save_file
 from transport import free_port
 
@@ -313,7 +314,7 @@ def test_a_resumed_run_refuses_what_would_change_it(
 def test_a_resumed_run_can_be_shortened_to_a_step_that_is_ahead(refuse: Refuse, stopped: RunFolder) -> None:
     log = Log(open_storage(stopped.storage_location))
     log.take_over()
-    log.append(encode_entry({"rounds": {"t": 50}}, []))
+    log.append(encode_entry(bookkeeping_at(50), []))
     Lease(log, stopped.path / "global", 5.0, print).release()
     for command in ("up", "--resume"), ("syncer", "--dir"):
         assert "has reached step 50 of 100" in refuse(*command, str(stopped.path), "--steps", "50")

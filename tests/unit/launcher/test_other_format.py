@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.run.stored import FORMAT, OLDEST_FORMAT
 from decoupled_diloco.launcher.preflight import prepare, syncer_config
-from decoupled_diloco.syncer.storage.atomic_folder import FORMAT
 
 
 def contents(folder: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
 
 
-@pytest.mark.parametrize("other", [FORMAT - 1, FORMAT + 1])
+@pytest.mark.parametrize("other", [OLDEST_FORMAT - 1, FORMAT + 1])
 @pytest.mark.parametrize(
     ("start", "given"),
     [

@@ -134,7 +134,8 @@ def test_the_folder_of_an_older_version_is_refused_and_left_untouched() -> None:
     start("a")
     file = Path("a/settings.json")
     older = json.loads(file.read_text())
-    del older["run"]["flatten_gain"]
+    older["run"] = older.pop("settings")  # as in 0.7.0
+    del older["format"]
     file.write_text(json.dumps(older))
     before = {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
     with raises_with(SettingError, "a/settings.json", "version", "--init"):

@@ -287,7 +287,7 @@ def test_up_reports_a_finished_run_as_finished_while_its_syncer_still_runs(folde
 def save_at_step(folder: RunFolder, t: int) -> None:
     """A checkpoint, as far as displays read it."""
     (folder.path / "global" / "checkpoint-000000000003").mkdir(parents=True)
-    state = {"bookkeeping": {"rounds": {"t": t}}}
+    state = {"bookkeeping": {"rounds": {"clock": {"step": t}}}}
     (folder.path / "global" / "checkpoint-000000000003" / "state.json").write_text(json.dumps(state))
 
 

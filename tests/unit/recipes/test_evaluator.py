@@ -19,6 +19,7 @@ from decoupled_diloco.recipes.evaluator import Evaluator, follow
 from decoupled_diloco.recipes.text_task import TextTask
 from decoupled_diloco.syncer.storage.atomic_folder import write_folder
 from decoupled_diloco.syncer.storage.backend import open_storage
+from decoupled_diloco.syncer.storage.catalog import VersionZeroState
 
 if TYPE_CHECKING:
     from decoupled_diloco.learner.observer import Observer
@@ -104,7 +105,7 @@ def test_an_evaluator_that_comes_too_late_for_version_zero_reads_it_from_the_run
         open_storage(tmp_path / "global"),
         "version-0",
         {"tensors.safetensors": tensors},
-        {"layout": plan.layout.to_wire(), "P": plan.P, "plan_digest": plan.digest},
+        VersionZeroState.of("run", plan),
     )
     follow(cast("Observer", run), evaluator, 0.0)
     evaluations = RunFolder(tmp_path).evaluations()

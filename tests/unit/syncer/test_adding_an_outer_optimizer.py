@@ -9,6 +9,7 @@ import pytest
 import torch
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.syncer.model.outer_optimizer import OUTER_OPTIMIZERS
+from records import bookkeeping_at
 from states import PLAN, advance, fresh, seeded, settings
 
 PAGE = Path(__file__).parents[3] / "docs" / "method" / "extending.md"
@@ -27,7 +28,7 @@ def test_the_page_s_optimizer_continues_from_a_checkpoint_with_the_same_bits(tmp
     state = fresh(**ADAM)
     advance(state, rounds=2)
     with seeded(tmp_path / "global") as checkpoints:
-        checkpoints.save(state.snapshot(), {})
+        checkpoints.save(state.snapshot(), bookkeeping_at())
         restored = checkpoints.restore(settings(**ADAM))
     assert restored is not None
     for twin in (state, restored.state):

@@ -98,7 +98,7 @@ def test_an_extended_run_is_not_behind_its_own_final_checkpoint(reached: int, *,
     before.set_length(100, 1, 0.0)
     before.clock.t = reached
     extended = Rounds(replace(SETTINGS, steps=200), [100], 2)
-    extended.resume(before.to_json(), 0.0)
+    extended.resume(before.to_record(), 0.0)
     syncer = leader()
     joining = Admission(syncer, plan_for(layout(100), SETTINGS), extended)
     joining.gate.is_open = True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from itertools import pairwise
 
 import msgpack
@@ -22,6 +21,7 @@ from decoupled_diloco.syncer.rounds.division import Division
 from decoupled_diloco.syncer.rounds.membership import Membership
 from hypothesis import given
 from hypothesis import strategies as st
+from records import reread
 
 positions = st.sampled_from([0, 1, 500, MAX_SHARD_ROWS, MAX_POSITION - 1, MAX_POSITION]) | st.integers(0, MAX_POSITION)
 ranges = st.lists(st.lists(positions, min_size=2, max_size=2, unique=True).map(sorted).map(tuple), max_size=3)
@@ -67,4 +67,4 @@ def test_false_reports_leave_an_honest_learner_with_valid_rows(false_reports: li
         assert first
         assert second
         assert all(before[1] <= after[0] for before, after in pairwise(sorted(first + second)))
-        Division().load_json(json.loads(json.dumps(division.to_json())), "auto", 0.0)
+        Division().restore(reread(division.to_record()), 0.0)

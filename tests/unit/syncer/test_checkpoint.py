@@ -16,10 +16,11 @@ import torch
 from child import output_of
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import DilocoError, SettingError, Superseded
+from decoupled_diloco.common.run.stored import FORMAT, OLDEST_FORMAT
 from decoupled_diloco.syncer.model.global_model import GlobalModel, Snapshot
 from decoupled_diloco.syncer.protocol.admission import plan_for
-from decoupled_diloco.syncer.storage.atomic_folder import FORMAT
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
+from records import bookkeeping_at
 from states import LAYOUT, PLAN, STATIC, advance, fresh, leader, reader, root, seeded, settings, vectors
 
 
@@ -36,7 +37,7 @@ def save_rounds(store: Checkpoints, *rounds: int) -> dict[int, Snapshot]:
         state = fresh()
         advance(state, length)
         saved[number] = state.snapshot()
-        assert store.save(saved[number], {"merged": length})[0] == number
+        assert store.save(saved[number], bookkeeping_at(length))[0] == number
     return saved
 
 
@@ -121,11 +122,11 @@ def test_the_newest_checkpoint_is_resumed_and_everything_in_it_belongs_together(
     state = fresh(outer_momentum=momentum)
     for t in range(4):
         advance(state, seed=t)
-        checkpoints.save(state.snapshot(), {"t": t, "ledger": {"a": [1, 2**53]}})
+        checkpoints.save(state.snapshot(), bookkeeping_at(t, log_bytes=2**53 + 1))
     assert folders_of(checkpoints) == [name(3), name(4), "version-0"]
     restored = checkpoints.restore(run)
     assert restored is not None
-    assert restored.bookkeeping == {"t": 3, "ledger": {"a": [1, 2**53]}}
+    assert restored.bookkeeping == bookkeeping_at(3, log_bytes=2**53 + 1)
     assert restored.warnings == ()
     assert restored.state.versions == state.versions == [4, 4, 4]
     shutil.rmtree(root(checkpoints) / name(4))  # what was read does not depend on the files
@@ -162,6 +163,7 @@ def test_a_directory_with_another_run_or_plan_is_refused(checkpoints: Checkpoint
 
 def test_a_checkpoint_is_written_and_read_without_a_copy_of_the_model(tmp_path: Path) -> None:
     out = output_of(
+        "from records import bookkeeping_at",
         "import pathlib, re, torch",
         "from states import *",
         "def most(): return int(re.search(r'VmHWM:\\s*(\\d+)', open('/proc/self/status').read())[1]) / 1024",
@@ -169,11 +171,11 @@ def test_a_checkpoint_is_written_and_read_without_a_copy_of_the_model(tmp_path: 
         "plan, run = balanced_plan(layout, 4), settings(fragments=4, overlap=1)",
         f"store = leader(pathlib.Path({str(tmp_path)!r}))",
         "with seeded(root(store) / 'small') as small:",
-        "    small.save(fresh().snapshot(), {}); small.restore(settings())",
+        "    small.save(fresh().snapshot(), bookkeeping_at()); small.restore(settings())",
         "model = GlobalModel.from_version_zero(plan, run, [torch.ones(2**21) for _ in range(4)], b'')",
         "before = most()",
         "store.write_version_zero(model)",
-        "store.save(model.snapshot(), {})",
+        "store.save(model.snapshot(), bookkeeping_at())",
         "written = most()",
         "restored = store.restore(run)",
         "print(written - before, most() - written)",
@@ -183,7 +185,7 @@ def test_a_checkpoint_is_written_and_read_without_a_copy_of_the_model(tmp_path: 
     assert read < 64 + 8
 
 
-@pytest.mark.parametrize("other", [FORMAT - 1, FORMAT + 1])
+@pytest.mark.parametrize("other", [OLDEST_FORMAT - 1, FORMAT + 1])
 @pytest.mark.parametrize("folder", ["version-0", name(2)])
 def test_a_different_format_is_refused_and_left_untouched(checkpoints: Checkpoints, folder: str, other: int) -> None:
     save_rounds(checkpoints, 1, 2)
@@ -233,13 +235,13 @@ def test_a_damaged_newest_checkpoint_falls_back_to_the_one_before_and_reports_it
     for store in (reader(root(checkpoints)), checkpoints):
         newest = store.newest()
         assert newest is not None
-        assert (newest.number, newest.bookkeeping) == (1, {"merged": 1})
+        assert (newest.number, newest.bookkeeping) == (1, bookkeeping_at(1))
         assert same(newest.snapshot, saved[1])
         (warning,) = newest.warnings
         assert name(2) in warning
-    assert checkpoints.save(saved[2], {})[0] == 3
+    assert checkpoints.save(saved[2], bookkeeping_at())[0] == 3
     assert folders_of(checkpoints) == [name(1), name(3), "version-0"], "the intact one remains the fallback"
-    assert checkpoints.save(saved[2], {})[0] == 4
+    assert checkpoints.save(saved[2], bookkeeping_at())[0] == 4
     newest = checkpoints.newest()
     assert newest is not None
     assert (newest.number, newest.warnings) == (4, ())
@@ -264,15 +266,15 @@ def test_leftovers_of_a_killed_process_are_ignored_and_cleaned(checkpoints: Chec
     newest = again.newest()
     assert newest is not None
     assert same(newest.snapshot, saved[1])
-    again.save(saved[2], {})
+    again.save(saved[2], bookkeeping_at())
     names = sorted(place.name for place in root(again).iterdir())
     assert names == [name(1), name(2, term=2), "checkpoint-notes", "log", "version-0"]
 
 
 def test_a_failed_save_leaves_nothing_behind(checkpoints: Checkpoints) -> None:
     saved = save_rounds(checkpoints, 1)
-    with pytest.raises(TypeError, match="JSON"):
-        checkpoints.save(saved[1], {"not for JSON": object()})
+    with pytest.raises(TypeError, match="object is unsupported"):
+        checkpoints.save(saved[1], bookkeeping_at(status={"not for JSON": object()}))
     assert sorted(p.name for p in root(checkpoints).iterdir()) == [name(1), "log", "version-0"]
 
 
@@ -291,7 +293,7 @@ def pausing(store: Checkpoints, before_request: int, meanwhile: Callable[[], Non
 
 
 def commit_and_save(store: Checkpoints, snapshot: Snapshot) -> None:
-    store.save(snapshot, {"log_position": store.log.append([b"update"])})
+    store.save(snapshot, bookkeeping_at(log_position=store.log.append([b"update"])))
 
 
 @pytest.mark.parametrize("saves", [0, 2])
@@ -323,7 +325,7 @@ def test_a_leader_deposed_at_any_point_of_a_save_harms_nothing_that_is_needed(tm
         for _ in range(2):  # the newest checkpoint, then its fallback
             newest = reader(place).newest()
             assert newest is not None
-            list(reader(place).log.read(newest.bookkeeping["log_position"]))
+            list(reader(place).log.read(newest.bookkeeping.log_position))
             max(place.glob("checkpoint-*/manifest.json")).unlink()
         return bool(needed)
 

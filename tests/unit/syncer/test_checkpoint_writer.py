@@ -7,17 +7,18 @@ import subprocess
 import threading
 import time
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
 from child import output_of
 from decoupled_diloco.common.run.folder import saved_at
 from decoupled_diloco.syncer.model.global_model import GlobalModel, Snapshot
+from decoupled_diloco.syncer.protocol.bookkeeping import Bookkeeping
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.writer import CheckpointWriter
+from records import bookkeeping_at
 from states import advance, fresh, leader, reader, root, seeded, settings
 from waiting import wait_for
 
@@ -40,7 +41,7 @@ class Gate(Checkpoints):
         self.open = threading.Semaphore(0)
         self.broken = False
 
-    def save(self, snapshot: Snapshot, bookkeeping: Mapping[str, Any]) -> tuple[int, int]:
+    def save(self, snapshot: Snapshot, bookkeeping: Bookkeeping) -> tuple[int, int]:
         self.entered.release()
         assert self.open.acquire(timeout=60)
         if self.broken:
@@ -64,7 +65,7 @@ def test_the_latest_snapshot_wins_and_is_what_it_was_when_given(gate: Gate) -> N
         advance(state, seed=t)
         ledger["tokens"] = t
         hashes.append(state.model_hash())
-        writer.submit(state.snapshot(), {"ledger": ledger}, t=t)
+        writer.submit(state.snapshot(), bookkeeping_at(status=ledger), t=t)
         if t == 0:
             assert gate.entered.acquire(timeout=60)  # the first is being written while the others come
     advance(state, rounds=2)
@@ -79,14 +80,14 @@ def test_the_latest_snapshot_wins_and_is_what_it_was_when_given(gate: Gate) -> N
     restored = gate.restore(settings(outer_momentum=0.9))
     assert restored is not None
     assert restored.state.model_hash() == hashes[4]
-    assert restored.bookkeeping == {"ledger": {"tokens": 4}}
+    assert restored.bookkeeping == bookkeeping_at(status={"tokens": 4})
     assert writer.events() == []
 
 
 def test_a_snapshot_that_was_written_is_let_go(checkpoints: Checkpoints) -> None:
     writer = CheckpointWriter(checkpoints)
     state = fresh()
-    writer.submit(state.snapshot(), {})
+    writer.submit(state.snapshot(), bookkeeping_at())
     old = [weakref.ref(tensor) for tensor in (*state.public, *state.residual)]
     wait_for(lambda: writer.saved == 1, "the checkpoint")
     advance(state)
@@ -98,7 +99,7 @@ def test_a_failed_write_is_reported_and_tried_again_until_it_succeeds(gate: Gate
     began = time.time()
     writer = CheckpointWriter(gate, retry_seconds=0.1)
     gate.broken = True
-    writer.submit(fresh().snapshot(), {}, t=3)
+    writer.submit(fresh().snapshot(), bookkeeping_at(), t=3)
     gate.open.release(2)
     wait_for(lambda: writer.failures == 2, "two failures")
     assert not writer.healthy
@@ -121,7 +122,7 @@ def test_a_failed_write_is_reported_and_tried_again_until_it_succeeds(gate: Gate
 def test_when_the_newest_checkpoint_was_written_is_known_after_a_restart(checkpoints: Checkpoints) -> None:
     began = time.time()
     writer = CheckpointWriter(checkpoints)
-    writer.submit(fresh().snapshot(), {})
+    writer.submit(fresh().snapshot(), bookkeeping_at())
     assert writer.close(60)
     restarted = leader(root(checkpoints))
     restarted.restore(settings())
@@ -138,7 +139,7 @@ def test_closing_tries_once_more_and_tells_whether_the_last_snapshot_is_safe(gat
     for broken_at_close in (True, False):
         writer = CheckpointWriter(gate, retry_seconds=NEVER_SECONDS)
         gate.broken = True
-        writer.submit(fresh().snapshot(), {})
+        writer.submit(fresh().snapshot(), bookkeeping_at())
         wait_for(lambda writer=writer: writer.failures == 1, "the first failure")  # type: ignore[misc]
         gate.broken = broken_at_close
         assert writer.close(60) is not broken_at_close
@@ -149,10 +150,10 @@ def test_a_new_snapshot_does_not_wait_for_the_retry_of_an_old_one(gate: Gate) ->
     gate.open.release(1000)
     gate.broken = True
     writer = CheckpointWriter(gate, retry_seconds=NEVER_SECONDS)
-    writer.submit(fresh().snapshot(), {}, t=1)
+    writer.submit(fresh().snapshot(), bookkeeping_at(), t=1)
     wait_for(lambda: writer.failures == 1, "the first failure")
     gate.broken = False
-    writer.submit(fresh().snapshot(), {}, t=2)
+    writer.submit(fresh().snapshot(), bookkeeping_at(), t=2)
     wait_for(lambda: writer.saved == 1, "the newer snapshot to be saved")
     assert writer.close(60)
     assert [(e.kind, e.fields["step"]) for e in writer.events()] == [
@@ -168,9 +169,9 @@ def test_a_writer_is_settled_once_the_latest_snapshot_is_durable_or_was_tried_in
     state = fresh()
     for broken in (False, True):
         gate.broken = broken
-        writer.submit(state.snapshot(), {})
+        writer.submit(state.snapshot(), bookkeeping_at())
         assert gate.entered.acquire(timeout=30)
-        writer.submit(state.snapshot(), {})
+        writer.submit(state.snapshot(), bookkeeping_at())
         gate.open.release()
         assert gate.entered.acquire(timeout=30)
         assert not writer.settled, "an older snapshot does not count"
@@ -183,7 +184,7 @@ def test_a_writer_is_settled_once_the_latest_snapshot_is_durable_or_was_tried_in
 
 def test_closing_does_not_wait_forever_for_a_disk_that_hangs(gate: Gate) -> None:
     writer = CheckpointWriter(gate)
-    writer.submit(fresh().snapshot(), {})
+    writer.submit(fresh().snapshot(), bookkeeping_at())
     assert gate.entered.acquire(timeout=60)
     assert writer.close(SOON_SECONDS) is False
 
@@ -201,7 +202,7 @@ def test_training_continues_when_the_directory_is_gone(checkpoints: Checkpoints,
     state: GlobalModel = fresh()
     for failures in (1, 2):
         advance(state)
-        writer.submit(state.snapshot(), {})
+        writer.submit(state.snapshot(), bookkeeping_at())
         wait_for(lambda failures=failures: writer.failures == failures, "a counted failure")  # type: ignore[misc]
     assert not writer.close(60)
     assert reader(root(checkpoints)).newest() is None
@@ -213,6 +214,7 @@ from pathlib import Path
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.writer import CheckpointWriter
+from records import bookkeeping_at
 from waiting import wait_for
 store = leader(Path(PLACE) / "global")
 fill()
@@ -224,14 +226,14 @@ store.write_version_zero(fresh())
 writer = CheckpointWriter(store, retry_seconds=0.05)
 state = fresh()
 advance(state); first = state.model_hash()
-writer.submit(state.snapshot(), {"round": 1})
+writer.submit(state.snapshot(), bookkeeping_at(1))
 wait_for(lambda: writer.saved == 1, "the first checkpoint")
 fill()
 advance(state)
-writer.submit(state.snapshot(), {"round": 2})
+writer.submit(state.snapshot(), bookkeeping_at(2))
 wait_for(lambda: writer.failures >= 2, "two failures")
 restored = store.restore(settings())
-assert restored.state.model_hash() == first and restored.bookkeeping == {"round": 1} and not restored.warnings
+assert restored.state.model_hash() == first and restored.bookkeeping == bookkeeping_at(1) and not restored.warnings
 print(writer.last_error)
 empty()
 wait_for(lambda: writer.saved == 2, "the second checkpoint")

@@ -13,6 +13,7 @@ from decoupled_diloco.common.tensors.fragmentation import balanced_plan, whole_t
 from decoupled_diloco.common.tensors.fragments import Layout, Plan, TensorSpec
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.storage.model_file import read_model, save_model
+from records import bookkeeping_at
 from states import exported, leader, settings
 from torch import Tensor
 
@@ -89,4 +90,4 @@ def test_a_run_with_cut_tensors_resumes(tmp_path: Path) -> None:
         assert (restored.bookkeeping is None) == (saves == 0)
         assert all(torch.equal(a, b) for a, b in zip(restored.state.public, model.public, strict=True))
         merged(model, [saves])
-        store.save(model.snapshot(), {})
+        store.save(model.snapshot(), bookkeeping_at())

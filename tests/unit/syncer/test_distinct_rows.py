@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,6 +12,7 @@ from decoupled_diloco.learner.data.row_hashes import RowHasher
 from decoupled_diloco.learner.state.row_tally import RowTally
 from decoupled_diloco.syncer.data.distinct_rows import MAX_ENTRIES, DistinctRows, Estimate
 from facts import assert_mentions
+from records import reread
 
 
 def counts_of(rows: Any) -> tuple[tuple[int, int], ...]:
@@ -29,11 +29,11 @@ def estimate(parts: Sequence[Any], kind: LoaderKind = "own") -> Estimate:
     for number, part in enumerate(parts):
         before.record(("a", number), kind, counts_of(part[: len(part) // 2]))
     after = DistinctRows()
-    after.load_json(json.loads(json.dumps(before.to_json())))
+    after.restore(reread(before.to_record()))
     assert after.estimate() == before.estimate()
     for number, part in enumerate(parts):
         after.record(("a", number), kind, counts_of(part))
-    assert sum(len(sample[-1]) for sample in after.to_json()["samples"]) <= MAX_ENTRIES
+    assert sum(len(sample.counts) for sample in after.to_record().samples) <= MAX_ENTRIES
     found = after.estimate()
     assert found is not None
     return found

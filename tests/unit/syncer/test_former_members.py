@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.common.config import SyncerConfig
 from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.stored import encode
 from decoupled_diloco.launcher.final_report import show_summary
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.learner_rows import SHOWN_FORMER, shown_learners
@@ -18,6 +19,7 @@ from decoupled_diloco.monitor.watch import table
 from decoupled_diloco.syncer.rounds.former_members import COMEBACK_SECONDS, KEPT, MAX_FORMER
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.status.tracker import StatusTracker, SyncerState
+from records import reread
 from rounds_driver import SIZES, TOKENS, Worker, driven
 
 DAY_SECONDS = 86_400.0
@@ -68,7 +70,7 @@ class Fleet:
             self.wait(seconds_apart)
 
     def restart_syncer(self) -> None:
-        state = json.loads(json.dumps(self.rounds.to_json()))
+        state = reread(self.rounds.to_record())
         self.driver.rounds = Rounds(self.rounds.settings, SIZES, self.rounds.term + 1)
         self.rounds.resume(state, self.driver.now)
         self.rounds.join("w0", 1, self.driver.now)
@@ -88,10 +90,10 @@ class Fleet:
 def test_departures_neither_grow_the_log_entry_nor_change_a_total(*, crash: bool) -> None:
     fleet = Fleet()
     fleet.churn(30, 60, crash=crash)
-    early_bytes = len(json.dumps(fleet.rounds.to_json()))
+    early_bytes = len(encode(fleet.rounds.to_record()))
     fleet.restart_syncer()
     fleet.churn(100, 60, crash=crash)
-    assert len(json.dumps(fleet.rounds.to_json())) <= 1.2 * early_bytes
+    assert len(encode(fleet.rounds.to_record())) <= 1.2 * early_bytes
     assert fleet.rounds.accounts.ledger.total().reported == 131 * 2 * TOKENS
     assert fleet.rounds.members.counters.total()["local_steps"] == 131 * 2
     assert fleet.rounds.members.counters.forgotten + len(fleet.listed) == 130

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 from decoupled_diloco.syncer.rounds.ledger import Ledger, TokenAccount
+from records import reread
 
 A, B = ("a", 1), ("b", 7)
 
@@ -24,11 +23,11 @@ def test_an_interval_that_meets_a_merged_one_is_refused_and_changes_nothing() ->
     ledger = Ledger([1])
     ledger.report(A, 100)
     ledger.merge(A, 0, 0, 50)
-    before = ledger.to_json()
+    before = reread(ledger.to_record())
     assert not ledger.accepts(A, 0, 49)
     with pytest.raises(ValueError):
         ledger.merge(A, 0, 49, 80)
-    assert ledger.to_json() == before
+    assert ledger.to_record() == before
     assert ledger.accepts(A, 0, 50)
 
 
@@ -47,7 +46,7 @@ def test_what_is_pending_when_an_incarnation_ends_is_lost_and_names_keep_their_s
         ledger.merge(who, 0, 0, 10)
         ledger.close(who)
     assert ledger.account("a") == TokenAccount(10_000, 4000, 0, 6000)
-    assert len(ledger.to_json()["books"]) == 0
+    assert len(ledger.to_record().open) == 0
     ledger.close(("a", 5))  # again: nothing happens
     assert ledger.total().reported == 10_000
 
@@ -59,8 +58,8 @@ def test_the_books_survive_a_checkpoint() -> None:
     ledger.report(B, 30)
     ledger.close(B)
     again = Ledger([5, 6])
-    again.load_json(json.loads(json.dumps(ledger.to_json())))
-    assert again.to_json() == ledger.to_json()
+    again.restore(reread(ledger.to_record()))
+    assert again.to_record() == ledger.to_record()
     assert again.total() == ledger.total()
     assert not again.accepts(A, 1, 49)
 

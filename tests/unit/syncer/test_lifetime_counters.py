@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
+from decoupled_diloco.common.run.stored import encode
 from decoupled_diloco.syncer.rounds.membership import SUMMED, LifetimeCounters
+from records import reread
 
 
 def heartbeat(incarnation: int, steps: int, name: str = "a") -> LearnerHeartbeat:
@@ -51,8 +52,7 @@ def test_lives_survive_a_checkpoint_and_continue_after_it() -> None:
     lives = LifetimeCounters()
     for incarnation, steps in ((1, 5), (2, 3)):
         lives.report(heartbeat(incarnation, steps))
-    again = LifetimeCounters()
-    again.load_json(json.loads(json.dumps(lives.to_json())))
+    again = reread(lives)
     again.report(heartbeat(2, 4))  # the same life goes on
     assert again.of("a") == dict.fromkeys(SUMMED, 9)
     again.report(heartbeat(3, 1))
@@ -63,5 +63,5 @@ def test_memory_does_not_grow_with_the_number_of_lives() -> None:
     lives = LifetimeCounters()
     for incarnation in range(1, 1001):
         lives.report(heartbeat(incarnation, 1))
-    assert len(json.dumps(lives.to_json())) < 1000
+    assert len(encode(lives)) < 1000
     assert lives.of("a") == dict.fromkeys(SUMMED, 1000)

@@ -51,7 +51,7 @@ class Observed:
         driver, old = self.driver, self.driver.rounds
         driver.rounds = Rounds(old.settings, SIZES, old.term + 1)
         self._start_tracking()
-        driver.rounds.resume(old.to_json(), driver.now)
+        driver.rounds.resume(old.to_record(), driver.now)
         self.status.lost_causes.resume(driver.rounds, driver.now, was_stopped=was_stopped)
         self._update(is_outage=True)  # the broker has not answered yet
         driver.now += 1

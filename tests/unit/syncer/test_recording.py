@@ -28,7 +28,7 @@ def replayed_on_exit(folder: Path, sizes: list[int], **options: Any) -> Iterator
     replay = ReplayedRounds(read_tape(folder).syncer)
     for number, row in enumerate(replay.file.rows, 2):
         replay.take(number, row)
-    assert replay.rounds.to_json() == driver.rounds.to_json()
+    assert replay.rounds.to_record() == driver.rounds.to_record()
     assert replay.rounds.ending == driver.rounds.ending
 
 

@@ -22,6 +22,7 @@ from decoupled_diloco.syncer.storage.catalog import KeptModel, Wanted, find_mode
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.published import read_kept
 from decoupled_diloco.syncer.storage.writer import CheckpointWriter
+from records import bookkeeping_at
 from states import PLAN, delta, fresh, merge, settings
 
 CHECKPOINT_BYTES = 8 * sum(fragment.length for fragment in PLAN.fragments)
@@ -56,16 +57,18 @@ class StoredRun:
                 **versions,
             }
             self.checkpoints.log.append(
-                encode_entry({}, [(Update(**header, **split(result.payload)[0]), result.payload)])
+                encode_entry(bookkeeping_at(), [(Update(**header, **split(result.payload)[0]), result.payload)])
             )
             self.snapshots[self.step] = self.model.snapshot()
             if self.step % 10 == 0:
                 digests = [self.model.version_digest(p) for p in range(PLAN.P)]
-                rows = {"rounds": {"t": self.step}, "log_position": self.checkpoints.log.position, "digests": digests}
+                rows = bookkeeping_at(self.step, log_position=self.checkpoints.log.position, digests=tuple(digests))
                 self.checkpoints.save(self.model.snapshot(), rows)
 
     def evaluate(self, step: int, loss: float, source: str = "") -> bool:
-        evaluation = Evaluation(step, loss, "eval_loss", source, self.snapshots[step].versions)
+        evaluation = Evaluation(
+            step=step, loss=loss, metric="eval_loss", source=source, versions=self.snapshots[step].versions
+        )
         return self.checkpoints.record_evaluation(evaluation, self.checkpoints.log.position)
 
     def steps(self) -> list[int]:
@@ -175,7 +178,7 @@ def test_an_evaluation_that_no_syncer_has_read_can_be_the_best(tmp_path: Path) -
     run.train_to(12)
     run.evaluate(12, 0.3)
     run.train_to(20)
-    unread = Evaluation(17, 0.1, "eval_loss", "", run.snapshots[17].versions)
+    unread = Evaluation(step=17, loss=0.1, metric="eval_loss", source="", versions=run.snapshots[17].versions)
     best = find_model(kept_models(run.storage, [unread]), "best", "tiny")
     assert best.evaluation == unread
     assert all(map(torch.equal, read_kept(run.storage, settings(), best).state.public, run.snapshots[17].public))
@@ -187,7 +190,9 @@ def test_a_backlog_of_evaluations_does_not_displace_the_lowest(tmp_path: Path) -
     writer = CheckpointWriter(run.checkpoints)
     with writer._changed:  # holds up the writer, as a slow checkpoint does
         for step, loss in [(3, 0.1), *[(4, 0.3)] * 200]:
-            evaluation = Evaluation(step, loss, "eval_loss", "", run.snapshots[step].versions)
+            evaluation = Evaluation(
+                step=step, loss=loss, metric="eval_loss", source="", versions=run.snapshots[step].versions
+            )
             writer.record_evaluation(RecordEvaluation(evaluation, run.checkpoints.log.position))
     assert writer.close(60)
     assert run.check("best").step == 3

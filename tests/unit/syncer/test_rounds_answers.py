@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 
 import pytest
 from decoupled_diloco.common.config import MAX_LAG
+from decoupled_diloco.common.run.stored import encode
 from decoupled_diloco.syncer.rounds.membership import RESET_AFTER
 from decoupled_diloco.syncer.rounds.types import ClosedRound, Lost, OpenCall
 from rounds_driver import driven, of
@@ -18,14 +18,14 @@ def test_each_reason_of_refusal_is_given_and_changes_nothing() -> None:
     p = h.open_one()
     call = h.rounds.open.calls[p]
     good = w0.answer(call.round_id, call.attempt, p)
-    before = json.dumps(h.rounds.to_json())
+    before = encode(h.rounds.to_record())
     assert h.rounds.open.refusal(replace(good, who=("w0", 999))) == "stranger"
     assert h.rounds.open.refusal(replace(good, round_id=call.round_id + 1)) == "late"
     assert h.rounds.open.refusal(replace(good, attempt=2)) == "attempt"
     assert h.rounds.open.refusal(replace(good, base_version=call.version + 1)) == "stale"
     assert h.rounds.open.refusal(replace(good, tokens_to=good.tokens_from)) == "empty"
     assert h.rounds.open.refusal(replace(good, steps_to=good.steps_from)) == "empty"
-    assert json.dumps(h.rounds.to_json()) == before
+    assert encode(h.rounds.to_record()) == before
     assert h.rounds.answer(good) == ""
     assert h.rounds.answer(good) == "duplicate"
     h.answer(h.workers["w1"], p)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 
 from decoupled_diloco.common.config import RunSettings
@@ -13,6 +12,7 @@ from decoupled_diloco.syncer.rounds.types import ClosedRound, Contribution, Lost
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from records import reread
 from rounds_driver import SIZES, TOKENS, P, RoundsDriver, Worker
 from searching import examples
 
@@ -150,7 +150,7 @@ class AnyOrder(RuleBasedStateMachine):
 
     @rule()
     def the_syncer_is_killed_and_resumed(self) -> None:
-        saved = json.loads(json.dumps(self.h.rounds.to_json()))
+        saved = reread(self.h.rounds.to_record())
         made = Rounds(self.h.rounds.settings, SIZES, self.h.rounds.term + 1)
         made.resume(saved, self.h.now)
         self.h.rounds = made
@@ -184,7 +184,7 @@ class AnyOrder(RuleBasedStateMachine):
             account = ledger.account(name)
             assert account.reported == account.merged + account.pending + account.lost
             assert min(account.reported, account.merged, account.pending, account.lost) >= 0
-        booked = {(name, incarnation): merged for name, incarnation, _, _, merged, _ in ledger.to_json()["books"]}
+        booked = {each.who: each.merged for each in ledger.to_record().open}
         for (who, p), spans in self.merged.items():
             if who in booked:
                 assert booked[who][p] == sum(end - begin for begin, end in spans)

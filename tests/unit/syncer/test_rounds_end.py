@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 
 import pytest
@@ -10,6 +9,7 @@ from decoupled_diloco.syncer.protocol.end_of_run import describe_missing_work
 from decoupled_diloco.syncer.rounds import ending, open_rounds
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import Abandoned, ClosedRound, Drained
+from records import reread
 from rounds_driver import SIZES, P, RoundsDriver, driven, of
 
 
@@ -90,7 +90,7 @@ def test_a_resumed_machine_continues_with_books_and_versions() -> None:
     p = h.open_one()
     h.answer(worker, p)
     h.tick()
-    saved = json.loads(json.dumps(h.rounds.to_json()))
+    saved = reread(h.rounds.to_record())
     resumed = Rounds(h.rounds.settings, SIZES, term=2)
     resumed.resume(saved, h.now)
     assert resumed.accounts.versions == h.rounds.accounts.versions
@@ -112,7 +112,7 @@ def test_a_finished_run_that_is_extended_trains_all_added_steps() -> None:
 
     def resumed(h: RoundsDriver) -> RoundsDriver:
         rounds = Rounds(replace(h.rounds.settings, steps=80), SIZES, term=h.rounds.term + 1)
-        rounds.resume(json.loads(json.dumps(h.rounds.to_json())), h.now)
+        rounds.resume(reread(h.rounds.to_record()), h.now)
         return RoundsDriver(rounds, now=h.now)
 
     first = driven(1, steps=40, sync_every=20)
@@ -127,7 +127,7 @@ def test_a_learner_that_comes_back_under_its_name_after_a_resume_leaves_nothing_
     h = driven(2)
     h.step(h.workers["w0"], 3)
     resumed = RoundsDriver(Rounds(h.rounds.settings, SIZES, term=2), now=h.now)
-    resumed.rounds.resume(json.loads(json.dumps(h.rounds.to_json())), h.now)
+    resumed.rounds.resume(reread(h.rounds.to_record()), h.now)
     before = resumed.rounds.accounts.ledger.account("w0")
     assert before.pending > 0
     resumed.join("w0", 77)
@@ -177,7 +177,7 @@ def test_a_step_that_is_said_to_take_no_time_at_all_does_not_move_the_global_ste
 @pytest.mark.parametrize("answers", [True, False])
 def test_the_first_round_after_a_restart_waits_briefly_for_a_stalled_learner(answers: bool) -> None:
     h = driven(2, grace_seconds=2.0)
-    saved, h.rounds = h.rounds.to_json(), Rounds(h.rounds.settings, SIZES, 2)
+    saved, h.rounds = h.rounds.to_record(), Rounds(h.rounds.settings, SIZES, 2)
     h.rounds.resume(saved, h.now)
     busy, stalled = h.workers.values()
     for worker in (busy, stalled):

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import pytest
 from decoupled_diloco.syncer.status.run_metrics import MetricsTracker
+from records import reread
 
 TYPICAL = 0.5
 
@@ -54,7 +54,7 @@ def test_participation_is_a_share_and_bytes_of_an_all_reduce_follow_the_global_s
 
 def resumed(metrics: MetricsTracker, now: float) -> MetricsTracker:
     again = MetricsTracker(10, steps_between=1.0)
-    again.load_json(json.loads(json.dumps(metrics.to_json())), now)
+    again.restore(reread(metrics.to_record()), now)
     return again
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 
 import pytest
@@ -15,6 +14,7 @@ from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.common.schema import MAX_COUNT
 from decoupled_diloco.syncer.rounds.division import EXPIRY_STEPS
 from decoupled_diloco.syncer.rounds.rounds import Rounds
+from records import reread
 from rounds_driver import SIZES, RoundsDriver, Worker, driven
 
 JOB = SharedJob(steps=10_000, dataset_size=100_000, table_size=100_000)
@@ -80,7 +80,7 @@ def test_another_length_at_a_restart_changes_the_epochs(done: int, steps: int) -
     driver, worker = started()
     report(driver, worker, (0, done))
     driver.tick()
-    state = json.loads(json.dumps(driver.rounds.to_json()))
+    state = reread(driver.rounds.to_record())
     rounds = driver.rounds = Rounds(replace(driver.rounds.settings, steps=steps), SIZES, term=2)
     rounds.resume(state, driver.now)
     join(driver, Worker("honest", 2))

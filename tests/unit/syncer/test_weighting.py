@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -15,6 +14,7 @@ from decoupled_diloco.syncer.protocol.weighting import CLIP_RATIO, Weigher, Weig
 from decoupled_diloco.syncer.rounds.membership import PRIVATE_SITE, SHARED_SITE, Member
 from decoupled_diloco.syncer.rounds.types import Contribution
 from decoupled_diloco.syncer.status.outliers import OutlierMonitor
+from records import reread
 from rounds_driver import Worker
 
 TRAINED, BUFFERS = 4, 4
@@ -251,8 +251,8 @@ def test_a_restarted_syncer_keeps_the_history_the_shares_and_the_warnings() -> N
     before, after = Run(2), Run(2)
     before.cycles(1, 1, 1)
     before.cycles(3, 1, 100)
-    after.weigher.load_json(json.loads(json.dumps(before.weigher.to_json())))
-    after.monitor.load_json(json.loads(json.dumps(before.monitor.to_json())))
+    after.weigher.history = reread(before.weigher.history)
+    after.monitor.restore(reread(before.monitor.to_record()))
     assert after.monitor.metrics("b") == before.monitor.metrics("b")
     assert after.round(1, 100).clips == pytest.approx((1, 0.02))
     assert list(after.monitor.warnings) == ["b"]

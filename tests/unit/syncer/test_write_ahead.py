@@ -11,6 +11,7 @@ from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.protocol.write_ahead import Records, WriteAhead, encode_entry
 from decoupled_diloco.syncer.rounds.lead_times import RoundPlan
 from decoupled_diloco.syncer.rounds.types import ClosedRound, OpenCall
+from records import bookkeeping_at
 from states import PLAN, STATIC, advance, delta, fresh, merge
 
 
@@ -23,7 +24,7 @@ def logged_merges(model: GlobalModel, cycles: int) -> list[Records]:
             result = merge(model, p, [delta(model, p, generator) for _ in range(2)], [1.0, 2.0])
             closed = ClosedRound(OpenCall(0, 0, p, result.base_version, 0.0, RoundPlan()), (), ())
             updates.append((store.update_of(closed, result, 0), result.payload))
-        entries.append([bytes(record) for record in encode_entry({"rounds": {"versions": model.versions}}, updates)])
+        entries.append([bytes(record) for record in encode_entry(bookkeeping_at(0, model.versions), updates)])
     return list(entries)
 
 
@@ -36,7 +37,7 @@ def test_replay_restores_the_published_bits_and_estimates_the_momentum(codec: st
     model = fresh(codec_down=codec, outer_lr=0.7, outer_momentum=0.9)
     advance(model, rounds=3)
     restored = GlobalModel(PLAN, model.settings, model.snapshot(), STATIC)
-    checkpoint, wal = {"log_position": 4, "digests": digests(model)}, WriteAhead()
+    checkpoint, wal = bookkeeping_at(log_position=4, digests=tuple(digests(model))), WriteAhead()
     wal.replay(FragmentStore(restored, 2), checkpoint, enumerate(logged_merges(model, 20), 5))
     assert (wal.position, restored.versions) == (24, [23, 23, 3])
     assert (restored.model_hash(), digests(restored)) == (model.model_hash(), digests(model))

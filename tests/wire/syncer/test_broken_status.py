@@ -117,9 +117,9 @@ def eventful_run(guard: Guard) -> object:
     network.syncer.status.summary(network.rounds, "finished", "")
     assert network.syncer.leader.term == 2
     assert min(network.store.model.versions) > 1
-    assert storage.checkpoint is not None
-    assert storage.checkpoint.bookkeeping["phase"] == "finished"
-    return weights, storage.checkpoint.bookkeeping["rounds"], network.syncer.wal.position
+    assert storage.bookkeeping is not None
+    assert storage.bookkeeping.phase == "finished"
+    return weights, storage.bookkeeping.rounds, network.syncer.wal.position
 
 
 @cache

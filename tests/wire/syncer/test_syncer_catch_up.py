@@ -54,7 +54,7 @@ def test_updates_come_from_the_log_also_behind_a_checkpoint(tmp_path: Path, monk
 
         # The cache has room for `first` only, so a keyframe must replace an update whose log entry is lost.
         storage = run.syncer.checkpoints.log.storage
-        keys = {(p, version): entry_key(entry) for p, version, entry in run.store.retransmissions.log_index}
+        keys = {(each.fragment, each.version): entry_key(each.entry) for each in run.store.retransmissions.log_index}
         storage.delete(keys[truncated.fragment, truncated.version])
         storage.put(keys[corrupt.fragment, corrupt.version], b"torn")
         for lost in (truncated, corrupt):

@@ -13,6 +13,8 @@ import json
 from statistics import median
 from typing import Any
 
+from decoupled_diloco.common.run import stored
+from decoupled_diloco.syncer.storage.catalog import VersionZeroState
 from diloco_lab.benchmarks.scripts.up.measured import Measured, table, up
 
 KEYFRAME_BYTES, BLOCK, SCALE_BYTES = 4, 128, 2
@@ -23,17 +25,10 @@ def planned_bytes(run: Measured) -> float:
     up and down, in each merge; the whole model in f32 when it joins.
     """
     merges = run.metrics["merges"]
-    state = json.loads(next(run.folder.glob("global/version-0/*state.json")).read_text())
-    parameters = sum(_numel(row[1]) for row in state["layout"] if row[3] == "trainable")
-    share = parameters / state["P"] * (0.5 + SCALE_BYTES / BLOCK)
+    state = stored.decode(next(run.folder.glob("global/version-0/*state.json")).read_bytes(), VersionZeroState)
+    parameters = state.layout.parameters
+    share = parameters / state.fragments * (0.5 + SCALE_BYTES / BLOCK)
     return float(merges * 2 * share + KEYFRAME_BYTES * parameters)
-
-
-def _numel(shape: list[int]) -> int:
-    product = 1
-    for n in shape:
-        product *= n
-    return product
 
 
 def metrics(run: Measured) -> dict[str, Any]:

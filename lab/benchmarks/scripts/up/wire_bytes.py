@@ -12,18 +12,21 @@ import json
 from typing import Any
 
 from decoupled_diloco.common.config import RunSettings, TaskSettings
+from decoupled_diloco.common.run import stored
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
-from decoupled_diloco.common.tensors.fragments import Layout
+from decoupled_diloco.syncer.storage.catalog import VersionZeroState
 from diloco_lab.benchmarks.scripts.up.measured import Measured, table, up
 from diloco_lab.simulator.bandwidth import Traffic, traffic
 
 
 def predicted(run: Measured, learners: int) -> Traffic:
     settings = json.loads((run.folder / "settings.json").read_text())
-    state = json.loads(next(run.folder.glob("global/version-0/*state.json")).read_text())
-    plan = balanced_plan(Layout.from_wire(state["layout"]), state["P"])
+    state = stored.decode(next(run.folder.glob("global/version-0/*state.json")).read_bytes(), VersionZeroState)
+    plan = balanced_plan(state.layout, state.fragments)
     lengths = [fragment.length for fragment in plan.fragments]
-    return traffic(RunSettings.from_map(settings["run"]), lengths, learners, TaskSettings.from_map(settings["task"]))
+    return traffic(
+        RunSettings.from_map(settings["settings"]), lengths, learners, TaskSettings.from_map(settings["task"])
+    )
 
 
 def rows(run: Measured) -> list[dict[str, Any]]:
