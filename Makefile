@@ -24,7 +24,7 @@ WITHOUT_SIMULATIONS := $(addprefix --ignore=,$(SIMULATIONS))
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-simulations test-slow test-slow-part check setup test-storage test-throttled test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes clean
+.PHONY: help run test test-fast test-simulations test-slow test-slow-part check setup test-storage test-throttled test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes upgrade-fixtures clean
 
 help:            ## list the common targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "%-17s %s\n", $$1, $$2}'
@@ -243,6 +243,10 @@ pins:            ## upgrade the versions in constraints.txt (UPGRADE= changes on
 # Re-record the reference tapes after an intended change to the round logic.
 tapes: setup
 	$(BIN)/python tests/support/record_tapes.py
+
+# Record a release's runs and messages, which all later versions are tested against.
+upgrade-fixtures: setup
+	$(BIN)/python tests/support/record_release.py
 
 clean:           ## remove .venv, build files and caches
 	rm -rf $(VENV) build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

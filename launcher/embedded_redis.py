@@ -15,9 +15,8 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-from typing_extensions import Self
-
 import redis
+from typing_extensions import Self
 
 from ..common.errors import DilocoError, SettingError
 from ..common.process import signals

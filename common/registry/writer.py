@@ -17,9 +17,8 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any
 
-from structlog.typing import FilteringBoundLogger
-
 from redis import WatchError
+from structlog.typing import FilteringBoundLogger
 
 from ..errors import SettingError
 from ..redaction import redact_url

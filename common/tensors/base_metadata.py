@@ -12,11 +12,11 @@ PROVENANCE_KEYS = ("base", "base_revision", "adapter_config", "model_config", "l
 def base_metadata(layout: Layout) -> dict[str, str]:
     """Return the safetensors metadata with which `--init` verifies that a learner has the same base model.
 
-    `missing` is a JSON list of the base tensors' names, and `base_tensors` has their digests. The PROVENANCE_KEYS
+    `missing` is a JSON list of the base tensors' names, and `base_layout` has their digests. The PROVENANCE_KEYS
     record where the model came from. Empty entries are omitted.
     """
     metadata = {key: value for key in PROVENANCE_KEYS if (value := getattr(layout.provenance, key))}
     if layout.base:
         missing = [name for spec in layout.base for name in (spec.name, *spec.tied) if QUANTIZATION_STATE not in name]
-        metadata |= {"missing": json.dumps(missing), "base_tensors": json.dumps(Layout(layout.base).to_wire())}
+        metadata |= {"missing": json.dumps(missing), "base_layout": json.dumps(Layout(layout.base).to_wire())}
     return metadata

@@ -84,7 +84,7 @@ def read_base(path: Path) -> Layout:
     try:
         with safe_open(path, framework="pt") as file:
             metadata = file.metadata() or {}
-        tensors = tuple(parse(row, TensorSpec, "layout") for row in json.loads(metadata.get("base_tensors", "[]")))
+        tensors = tuple(parse(row, TensorSpec, "layout") for row in json.loads(metadata.get("base_layout", "[]")))
     except (OSError, SafetensorError, Malformed, ValueError, TypeError) as error:
         raise SettingError(f"cannot read {path}: {error}") from error
     return Layout(tensors, Provenance(**{key: metadata.get(key, "") for key in PROVENANCE_KEYS}))

@@ -18,6 +18,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+import redis
 import zmq
 from decoupled_diloco.common.config import without_options
 from decoupled_diloco.common.errors import DilocoError, SettingError
@@ -34,8 +35,6 @@ from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.launcher.ports import LOOPBACK, broker_port
 from decoupled_diloco.monitor.stop_run import stop_run
 from typing_extensions import Self
-
-import redis
 
 from ..processes import Processes
 from ..settings import ChaosBench

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import struct
 import tracemalloc
+from collections.abc import Sequence
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -57,11 +58,12 @@ from decoupled_diloco.common.net.messages import (
     prefix,
 )
 from decoupled_diloco.common.net.transfer import Assembly
-from decoupled_diloco.common.schema import MAX_COUNT
+from decoupled_diloco.common.schema import MAX_COUNT, parse
 from decoupled_diloco.common.tensors.fragments import Provenance
 from decoupled_diloco.common.tensors.memory_pool import POOLED_BYTES
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from msgspec import inspect
 from searching import examples
 from transport import delta
 
@@ -260,6 +262,70 @@ def messages(draw: st.DrawFn, kind: str) -> Message:
     return cls(**values)
 
 
+def with_unknown_fields(value: Any) -> Any:
+    """Add a field to a header, and to each record in it, as a later release might."""
+    if isinstance(value, list):
+        return [with_unknown_fields(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    records = {name: with_unknown_fields(each) for name, each in value.items() if name not in ("settings", "task")}
+    return value | records | {"added_later": [1, {"nested": "text"}]}
+
+
+def unbounded_parts(kind: inspect.Type, path: str) -> list[str]:
+    """Return the path of each number, text or collection in `kind` that has no limit."""
+    parts: Sequence[inspect.Type] = ()
+    is_bounded = True
+    match kind:
+        case inspect.StructType() | inspect.DataclassType():
+            return [found for each in kind.fields for found in unbounded_parts(each.type, f"{path}.{each.name}")]
+        case inspect.IntType() | inspect.FloatType():
+            is_bounded = kind.le is not None and (kind.ge, kind.gt) != (None, None)
+        case inspect.StrType():
+            is_bounded = bool(kind.max_length or kind.pattern)
+        case inspect.VarTupleType():
+            is_bounded = kind.max_length is not None
+            parts = [kind.item_type]
+        case inspect.TupleType():
+            parts = kind.item_types
+        case inspect.UnionType():
+            parts = kind.types
+        case _:
+            is_bounded = isinstance(kind, inspect.BoolType | inspect.NoneType | inspect.LiteralType)
+    return [found for each in parts for found in unbounded_parts(each, path)] if is_bounded else [path]
+
+
+def test_every_field_of_every_message_declares_its_limits() -> None:
+    unbounded = {path for kind in MESSAGES.values() for path in unbounded_parts(inspect.type_info(kind), "")}
+    # The frame's size limits a payload, `Settings` checks its own values, and a row hash uses all 64 bits.
+    assert unbounded == {".payload", ".settings", ".task", ".row_counts"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "values"),
+    [
+        (Hardware, {"machine": "\x1b[2J"}),
+        (Provenance, {"base": "\u202e"}),
+        (RowSample, {"rows": 1, "is_stored": True, "columns": [["a\nb", []]]}),
+        (DataOffer, {"size": 1, "digest": "0" * 64 + "\n"}),
+        (DataReport, {"drawn": [[4, 4]]}),
+        (DataReport, {"corpus": {"key": -1}}),
+        (DataReport, {"corpus": {"key": 1, "is_table": True}}),
+        (DataReport, {"corpus": {"key": 1, "probes": [float("nan")]}}),
+        (Assignment, {"name": "a", "incarnation": 1, "lease": {"corpus": {"key": 1}, "ranges": [[[5, 4]]]}}),
+    ],
+)
+def test_an_invalid_value_is_malformed_at_any_depth(kind: Any, values: dict[str, Any]) -> None:
+    with pytest.raises(Malformed, match=r"printable|regex|empty|tables|probes"):
+        parse(values, kind, "field")
+
+
+def test_a_missing_optional_field_takes_its_default() -> None:
+    header = header_of(delta())
+    del header["waited_seconds"]
+    assert decode(raw_header(msgpack.packb(header))) == delta()
+
+
 @pytest.mark.hypothesis
 @pytest.mark.parametrize("kind", sorted(MESSAGES))
 def test_every_message_comes_back_as_it_was_sent_under_a_topic_that_ends_in_a_delimiter(kind: str) -> None:
@@ -269,6 +335,8 @@ def test_every_message_comes_back_as_it_was_sent_under_a_topic_that_ends_in_a_de
         frames = encode(message)
         assert decode(frames) == message
         assert decode([memoryview(frame) for frame in frames]) == message, "views of received frames do as well"
+        frames[1] = msgpack.packb(with_unknown_fields(header_of(message)))
+        assert decode(frames) == message
         topic = message.topic()
         assert topic.startswith(heartbeat_topic(message.run) if kind == "heartbeat" else prefix(message.run, kind))
         assert topic.endswith(b"/")

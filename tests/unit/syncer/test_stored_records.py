@@ -4,70 +4,19 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.data.corpus import ReadCounts
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.run.evaluation import EvaluationRow
-from decoupled_diloco.common.run.folder import Manifest, Setup
+from decoupled_diloco.common.run.folder import Setup
 from decoupled_diloco.common.run.stored import FORMAT, convert, encode
 from decoupled_diloco.common.schema import MAX_COUNT
-from decoupled_diloco.launcher.command import SavedCommand
-from decoupled_diloco.recipes.task import SavedStream
-from decoupled_diloco.syncer.protocol.bookkeeping import Bookkeeping, EntryState
-from decoupled_diloco.syncer.status.tracker import SavedStatus
+from decoupled_diloco.syncer.protocol.bookkeeping import Bookkeeping
 from decoupled_diloco.syncer.storage import log
 from decoupled_diloco.syncer.storage.backend import open_storage
-from decoupled_diloco.syncer.storage.catalog import BestRecord, CheckpointState, VersionZeroState
-from decoupled_diloco.syncer.storage.lease import LeaseRecord
-from msgspec import inspect
 from records import bookkeeping_at, reread
-
-DOCUMENTS = {
-    "best": BestRecord,
-    "checkpoint": CheckpointState,
-    "command": SavedCommand,
-    "entry": EntryState,
-    "entry_header": log.EntryHeader,
-    "evaluations": EvaluationRow,
-    "lease": LeaseRecord,
-    "manifest": Manifest,
-    "settings": Setup,
-    "status": SavedStatus,
-    "stream": SavedStream,
-    "version_zero": VersionZeroState,
-}
-RELEASED = Path(__file__).with_name("stored_fields.txt")
-"""Each line has the path of a record, and the fields that a release has stored in it. Only ever add to it."""
-
-
-def records_in(kind: object, path: str) -> Iterator[tuple[str, tuple[inspect.Field, ...]]]:
-    assert not isinstance(kind, inspect.NamedTupleType), f"{path} would be stored as a list"
-    match kind:
-        case inspect.StructType(fields=fields) | inspect.DataclassType(fields=fields):
-            yield path, fields
-            for field in fields:
-                yield from records_in(field.type, f"{path}.{field.encode_name}")
-        case inspect.UnionType(types=parts) | inspect.TupleType(item_types=parts):
-            for part in parts:
-                yield from records_in(part, path)
-        case inspect.CollectionType(item_type=item) | inspect.DictType(value_type=item):
-            yield from records_in(item, path)
-
-
-def current_records() -> dict[str, tuple[inspect.Field, ...]]:
-    return dict(each for name, kind in DOCUMENTS.items() for each in records_in(inspect.type_info(kind), name))
-
-
-def test_released_fields_keep_their_names_and_new_ones_are_optional() -> None:
-    """A renamed field would silently take its default in every resumed run."""
-    current = current_records()
-    for path, *released in map(str.split, RELEASED.read_text().splitlines()):
-        assert set(released) <= {field.encode_name for field in current[path]}, path
-        assert {field.encode_name for field in current[path] if field.required} <= set(released), path
 
 
 def test_unknown_fields_are_ignored_and_missing_ones_take_their_defaults() -> None:
