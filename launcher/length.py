@@ -2,18 +2,24 @@
 
 A length in epochs is *open* until the first learners have counted their data. The syncer then fixes the global steps,
 and after that, changing --steps or --epochs scales the other in proportion.
+
+Each value applies only once, because Compose, Kubernetes and Slurm restart a process with its original options. For
+example, a syncer and its spare start with --steps 1000, and the syncer is later given --steps 2000. When the spare
+restarts, the run has already seen its --steps 1000, and stays at 2000.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from ..common.config import MAX_EPOCHS, MAX_TIME_SECONDS, check_bounds
+from ..common.config import MAX_EPOCHS, MAX_TIME_SECONDS, check_bounds, flag
 from ..common.data.job import round_up
 from ..common.errors import SettingError
 from ..common.run.folder import Setup
+
+_OPTIONS = ("steps", "epochs", "max_time")
 
 
 def with_new_length(setup: Setup, given: Mapping[str, Any]) -> Setup:
@@ -46,7 +52,8 @@ def with_changed_length(where: str, setup: Setup, given: Mapping[str, Any]) -> S
 
 
 def with_resumed_length(where: str, setup: Setup, given: Mapping[str, Any], reached_step: Callable[[], int]) -> Setup:
-    """Apply the `given` length options to a resumed run. Raises SettingError if it has passed the new end."""
+    """Apply the length options that are new to a resumed run. Raises SettingError if it has passed the new end."""
+    given = {name: given[name] for name, option in _spelled(given).items() if option not in setup.applied_options}
     changed = with_changed_length(where, setup, given)
     is_shortened = not setup.open_length and changed.settings.steps < setup.settings.steps
     if is_shortened and changed.settings.steps <= (reached := reached_step()):
@@ -56,7 +63,7 @@ def with_resumed_length(where: str, setup: Setup, given: Mapping[str, Any], reac
             f"{reached} of {setup.settings.steps}; choose a later end, or go back in a new run, with --init "
             f"{setup.settings.run}@STEP (DILOCO_INIT)"
         )
-    return changed
+    return mark_applied(changed, given)
 
 
 def with_time_limit(setup: Setup, given: Mapping[str, Any]) -> Setup:
@@ -66,8 +73,28 @@ def with_time_limit(setup: Setup, given: Mapping[str, Any]) -> Setup:
     return replace(setup, max_time=max_time)
 
 
-def changes_length(given: Mapping[str, Any]) -> bool:
-    return any(name in given for name in ("steps", "epochs", "max_time"))
+def mark_applied(setup: Setup, given: Mapping[str, Any]) -> Setup:
+    """Return `setup` with a record of the `given` length options, so that a restart does not apply them again."""
+    return replace(setup, applied_options=(*setup.applied_options, *_spelled(given).values()))
+
+
+def describe_ignored(setup: Setup, given: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a notice for each `given` length option that a later one has replaced."""
+    time_limits = [option for option in setup.applied_options if option.startswith(flag("max_time"))]
+    lengths = [option for option in setup.applied_options if option not in time_limits]
+    for name, option in _spelled(given).items():
+        history = time_limits if name == "max_time" else lengths
+        if option in history[:-1]:
+            yield (
+                f"ignoring {option}, because run {setup.settings.run} has since been given {history[-1]}; to change "
+                "it again, pass a value that it has not had before"
+            )
+
+
+def _spelled(given: Mapping[str, Any]) -> dict[str, str]:
+    """Return the `given` length options as on a command line. Runs store these strings, so their form is fixed."""
+    units = {"max_time": "s"}
+    return {name: f"{flag(name)} {given[name]:.13g}{units.get(name, '')}" for name in _OPTIONS if name in given}
 
 
 def _check(setup: Setup, given: Mapping[str, Any]) -> None:

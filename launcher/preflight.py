@@ -36,7 +36,14 @@ from ..syncer.storage.origin import Origin, find_origin, split_init
 from .command import Command
 from .config import ROUTE_OPTIONS, UpConfig
 from .hub import local_host
-from .length import changes_length, with_changed_length, with_new_length, with_resumed_length, with_time_limit
+from .length import (
+    describe_ignored,
+    mark_applied,
+    with_changed_length,
+    with_new_length,
+    with_resumed_length,
+    with_time_limit,
+)
 from .ports import LOOPBACK, broker_port, is_taken, port_of
 from .run_storage import (
     check_run_name,
@@ -144,6 +151,7 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
         config = replace(config, evaluator=False)
     learners = given.get("quorum") if config.is_hub else config.learners
     setup = new_setup({"run": new_name(), **given, "own_model": own_model}, learners, config.remembered())
+    setup = mark_applied(setup, given)
     config.check(setup.settings)
     _check_exporters(config)
     if origin is not None and setup.task is not None and not setup.task.model:
@@ -253,7 +261,7 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         _check_task(setup, config)
         _check_exporters(config)
         config = _with_ports(config, setup.settings.run, folder.run_map())
-        save_setup(folder, setup, may_extend=changes_length(given))
+        save_setup(folder, setup, changes_length=setup.applied_options != saved.applied_options)
         stack.pop_all()
     return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock, command=command)
 
@@ -299,6 +307,7 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
     before = stored_setup(storage) if is_new else current_setup(folder, storage, waits=True)
     if before is None:
         setup = new_setup({**given, "run": run, "directory": folder.path}, given.get("quorum"))
+        setup = mark_applied(setup, given)
     else:
         if is_new:
             before = replace(before, storage=storage)
@@ -332,9 +341,9 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
     if is_new:
         create_run(folder.path, setup, storage, is_stored=before is not None)
         setup = replace(setup, storage=folder.setup().storage)
-    save_setup(folder, setup, may_extend=changes_length(given), waits=True)
+    changes_length = before is not None and setup.applied_options != before.applied_options
+    save_setup(folder, setup, changes_length=changes_length, waits=True)
     if before is not None and before.known_steps not in (0, setup.known_steps):
-        # This may be an accident, such as a spare that was restarted with its old command.
         change = f"from {before.known_steps} to {setup.known_steps} steps"
         echo(f"diloco: this command changes the length of run {setup.settings.run} {change}", err=True)
     has_data = given.get("data") or (setup.local or {}).get("data")
@@ -447,6 +456,8 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any], folder: 
                 remedy += f", or continue from a checkpoint in a new run, with --init {setup.settings.run}@STEP"
             new, old = (SYNC_EVERY_NAMES.get(v, v) if name == "sync_every" else v for v in (given[name], current))
             raise SettingError(f"{option} {new} cannot change {where}, which has {old}; {remedy}")
+    for notice in describe_ignored(setup, given):
+        echo(f"diloco: {notice}", err=True)
     return with_resumed_length(where, setup, given, lambda: reached_step(folder, setup))
 
 

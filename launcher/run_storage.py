@@ -90,7 +90,7 @@ def current_setup(folder: RunFolder, given: str, *, waits: bool = False) -> Setu
     uses_default_storage = not location and not local.storage
     if uses_default_storage:
         _refuse_emptied(folder)
-    may_have_new_length = stored is not None and local.open_length
+    may_have_new_length = stored is not None and (local.open_length or stored.applied_options != local.applied_options)
     if uses_default_storage and not may_have_new_length:
         return local
     if stored is None:
@@ -100,7 +100,8 @@ def current_setup(folder: RunFolder, given: str, *, waits: bool = False) -> Setu
         raise SettingError(f"{storage} does not hold the run in {folder.name}; {remedy}")
     setup = replace(stored, local=local.local, storage=location)
     expected = replace(local.with_length(stored.settings), open_length=stored.open_length, storage=location)
-    if setup != replace(expected, max_time=stored.max_time):  # they differ in more than their length
+    expected = replace(expected, max_time=stored.max_time, applied_options=stored.applied_options)
+    if setup != expected:  # they differ in more than their length
         raise SettingError(
             f"{storage} holds a different run ({stored.settings.run}) than {folder.name}; "
             "correct --storage, or continue that run in an empty --dir"
@@ -118,16 +119,16 @@ def _refuse_emptied(folder: RunFolder) -> None:
     raise SettingError(f"the checkpoints of {folder.name} are missing; restore {folder.name}/global, or {remedy}")
 
 
-def save_setup(folder: RunFolder, setup: Setup, *, may_extend: bool, waits: bool = False) -> None:
+def save_setup(folder: RunFolder, setup: Setup, *, changes_length: bool, waits: bool = False) -> None:
     """Check that the storage is usable, and record the settings there and in the folder.
 
-    Without `may_extend`, external storage is left unchanged, because the active syncer may be writing the run's length
-    to it. With `waits`, a run that has begun waits for full or failing storage, because its learners may be training.
+    Without `changes_length`, external storage is left unchanged, because the active syncer may be writing the run's
+    length to it. With `waits`, a run that has begun waits for full or failing storage, as its learners may be training.
     """
     with reported(open_storage(setup.storage or folder.path / "global")) as storage:
         retry = persistently if waits and may_have_begun(str(storage)) else patiently
         retry(lambda: storage.probe(is_shared=bool(setup.storage)))
-        if may_extend or not setup.storage:
+        if changes_length or not setup.storage:
             retry(lambda: write_setup(storage, setup))
     if setup != folder.setup():
         folder.write_setup(setup)

@@ -64,7 +64,7 @@ from .storage.log import Log
 from .storage.log_reader import LogReader
 from .storage.log_writer import MAX_RETRY_SECONDS, LogWriter
 from .storage.model_file import read_model
-from .storage.run_setup import write_setup
+from .storage.run_setup import read_setup, write_setup
 from .storage.writer import CheckpointWriter
 from .transport import Transport
 
@@ -523,7 +523,8 @@ class Syncer:
 
         def write() -> None:
             self.checkpoints.log.check()
-            write_setup(self.checkpoints.storage, setup)
+            stored = read_setup(self.checkpoints.storage) or setup  # a spare may have changed --max-time
+            write_setup(self.checkpoints.storage, stored.with_length(settings))
 
         with reported(self.checkpoints.storage):
             patiently(write)

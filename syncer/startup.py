@@ -194,12 +194,12 @@ class Startup:
         stored = read_setup(self._log.storage)
         if stored is None:
             return
-        is_length_outdated = config.open_length or stored.settings.steps != config.settings.steps
-        if is_length_outdated and not stored.open_length:
+        settings = config.settings.with_length(stored.settings)
+        self.config = replace(config, settings=settings, open_length=stored.open_length, max_time=stored.max_time)
+        if self.config != config:
             folder = RunFolder(config.directory.parent)
-            folder.write_setup(folder.setup().with_length(stored.settings))
-            self.config = replace(config, settings=config.settings.with_length(stored.settings), open_length=False)
-        self.config = replace(self.config, max_time=stored.max_time)
+            own = folder.setup()
+            folder.write_setup(replace(stored, local=own.local, storage=own.storage))
 
     def _is_extended(self) -> bool:
         """Whether --steps was raised beyond the length with which the leader has finished."""

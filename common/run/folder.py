@@ -86,6 +86,8 @@ class Setup:
     """The run's --storage as this machine reaches it; '' for the default."""
     max_time: float = 0.0
     """The run's --max-time in seconds; 0 for no limit."""
+    applied_options: tuple[str, ...] = ()
+    """Each --steps, --epochs and --max-time that the run has been given, oldest first, such as "--steps 1000"."""
 
     @staticmethod
     def from_map(content: Any, source: str) -> Setup:

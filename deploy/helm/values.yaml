@@ -9,7 +9,7 @@ imagePullSecrets: []
 run: ""
 
 # Options of `diloco syncer` in camel case, such as {steps: 1000, syncEvery: 50, model: gpt2, lora: 8}.
-# Once the run has started, only `steps` or `epochs` can change, and only upwards.
+# Once the run has started, only its length can change: `steps`, `epochs` or `maxTime`.
 settings: {}
 
 hub:

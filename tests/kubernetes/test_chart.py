@@ -88,6 +88,7 @@ def test_the_job_is_replaced_only_if_its_immutable_part_or_the_length_changes() 
 
     assert name() == name("learner.replicas=5") == name("syncer.resources.limits.memory=8Gi")
     assert len({name(), name("image=diloco:next"), name("learner.backoffLimit=1"), name("settings.steps=900")}) == 4
+    assert name("settings.maxTime=1h") != name("settings.maxTime=2h")
 
 
 @pytest.mark.parametrize(("resource", "device"), [("amd.com/gpu", "cuda"), ("gpu.intel.com/xe", "xpu")])

@@ -29,7 +29,7 @@ def test_one_install_trains_to_the_end_and_the_model_outlives_the_release(namesp
     assert all(tensor.isfinite().all() for tensor in model.values())
 
     run.upgrade("learner.replicas=2")
-    for setting, reason in (("settings.syncEvery=50", "syncEvery cannot change"), ("settings.steps=9", "be raised")):
+    for setting, reason in (("settings.syncEvery=50", "syncEvery cannot change"), ("settings.epochs=9", "instead of")):
         done = namespace.helm("upgrade", "text", str(CHART), "--reuse-values", f"--set={setting}", check=False)
         assert reason in done.stderr.decode()
 
@@ -54,6 +54,15 @@ def test_one_install_trains_to_the_end_and_the_model_outlives_the_release(namesp
     assert run.state()["step"] == "300"
     run.upgrade("learner.replicas=3")  # a completed Job must not make later upgrades fail
     assert namespace.get("secret", "text-keys")["data"] == keys
+
+
+def test_an_upgrade_shortens_a_run_and_the_old_value_does_not_undo_that(namespace: Namespace) -> None:
+    run = namespace.install("short", settings=TINY | {"steps": 100_000}, learner={"replicas": 0})
+    run.upgrade("settings.steps=240")
+    until(lambda: run.state(check=False).get("steps_total") == "240", "the syncer has the new length")
+    run.upgrade("settings.steps=100000", "learner.replicas=1")
+    assert run.wait_for_job() == "Complete"
+    assert run.state()["step"] == "240"
 
 
 def test_early_stopping_ends_the_run_and_a_changed_script_is_refused(namespace: Namespace) -> None:

@@ -84,7 +84,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A new name makes an upgrade replace the Job: after a change of the spec, or to continue a finished run.
-  name: {{ .Release.Name }}-learner-{{ list (fromYaml $spec) .Values.settings.steps .Values.settings.epochs | toJson | sha256sum | trunc 6 }}
+  name: {{ .Release.Name }}-learner-{{ list (fromYaml $spec) .Values.settings.steps .Values.settings.epochs .Values.settings.maxTime | toJson | sha256sum | trunc 6 }}
   labels: {{- include "diloco.labels" (list . "learner") | nindent 4 }}
 spec:
   parallelism: {{ .Values.learner.replicas }}

@@ -29,19 +29,13 @@
 {{- /* An upgrade that the syncer would refuse must fail before it replaces the running one. */}}
 {{- if include "diloco.installedSettings" . }}
 {{- $before := include "diloco.installedSettings" . | fromJson }}
-{{- range $name, $value := omit .Values.settings "steps" "epochs" "data" "init" "keepGb" "leaseSeconds" "memoryGb" }}
+{{- range $name, $value := omit .Values.settings "steps" "epochs" "maxTime" "data" "init" "keepGb" "leaseSeconds" "memoryGb" }}
 {{- if ne (toJson $value) (toJson (get $before $name)) }}
 {{- fail (printf "settings.%s cannot change in an existing run; to start a new run, add --set run=NAME" $name) }}
 {{- end }}
 {{- end }}
 {{- if and .Values.settings.epochs (get $before "steps") }}
-{{- fail "this run's length was set with settings.steps; raise that instead of settings.epochs" }}
-{{- end }}
-{{- if and .Values.settings.epochs (lt (float64 .Values.settings.epochs) (float64 (get $before "epochs"))) }}
-{{- fail "settings.epochs can only be raised; to finish the run early, use `diloco stop`" }}
-{{- end }}
-{{- if and .Values.settings.steps (lt (int .Values.settings.steps) (int (get $before "steps"))) }}
-{{- fail "settings.steps can only be raised; to finish the run early, use `diloco stop`" }}
+{{- fail "this run's length was set with settings.steps; change that instead of settings.epochs" }}
 {{- end }}
 {{- end }}
 {{- if and .Values.hub.enabled .Values.learner.replicas }}

@@ -14,7 +14,7 @@ from decoupled_diloco.common.durations import format_duration, parse_duration
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.folder import Setup
 from decoupled_diloco.launcher.length import with_new_length, with_resumed_length
-from decoupled_diloco.launcher.preflight import new_setup, syncer_config
+from decoupled_diloco.launcher.preflight import new_setup, prepare, syncer_config
 
 MODEL = Setup(settings=RunSettings(), task=TaskSettings(model="any"))
 STARTED = replace(MODEL, settings=RunSettings(steps=10, epochs=1.0, shares_job=True))
@@ -33,6 +33,47 @@ def test_a_syncer_on_a_new_machine_can_shorten_a_stored_run(tmp_path: Path) -> N
     syncer_config(given | {"directory": tmp_path / "first", "steps": 2000})
     assert syncer_config(given | {"directory": tmp_path / "second", "steps": 400}).settings.steps == 400
     assert syncer_config(given | {"directory": tmp_path / "first"}).settings.steps == 400
+
+
+@pytest.mark.parametrize("storage", ["shared", "first/global"])
+@pytest.mark.parametrize("restarted_in", ["first", "new-pod"])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ({"steps": 1000}, {"steps": 2000}),
+        ({"steps": 1000}, {"steps": 400}),
+        ({"epochs": 2.0}, {"epochs": 3.0}),
+        ({"epochs": 2.0}, {"steps": 400}),
+        ({"max_time": 60.0}, {"max_time": 0.0}),
+    ],
+)
+def test_a_restart_with_old_options_does_not_undo_a_change(
+    tmp_path: Path, old: dict[str, Any], new: dict[str, Any], restarted_in: str, storage: str
+) -> None:
+    def start(directory: str, options: dict[str, Any]) -> tuple[RunSettings, float]:
+        given = {"directory": tmp_path / directory, "storage": str(tmp_path / storage), "data": Path(__file__)}
+        config = syncer_config(given | options)
+        return config.settings, config.max_time
+
+    original = start("first", old)
+    changed = start("second", new)
+    assert changed != original
+    assert start(restarted_in, old) == changed
+    assert start("third", {}) == changed
+
+
+def test_a_requeued_hub_keeps_the_new_length_and_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def up(**given: Any) -> int:
+        prepared = prepare({"learners": 0, **given})
+        prepared.lock.close()
+        return prepared.setup.settings.steps
+
+    up(directory=tmp_path, steps=1000)
+    assert [up(resume=tmp_path, steps=steps) for steps in (1000, 400, 400)] == [1000, 400, 400]
+    assert "ignoring" not in capsys.readouterr().err
+    assert up(resume=tmp_path, steps=1000) == 400
+    assert "ignoring --steps 1000" in capsys.readouterr().err
+    assert up(resume=tmp_path, steps=1001) == 1001
 
 
 def test_only_a_model_defaults_to_one_epoch() -> None:
