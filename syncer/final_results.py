@@ -17,6 +17,7 @@ from .storage.backend import patiently
 from .storage.catalog import FolderName
 from .storage.checkpoint import Checkpoints
 from .storage.model_file import save_model
+from .storage.stall import Watchdog
 from .transport import Transport
 
 
@@ -28,6 +29,7 @@ class ResultWriter:
     """
 
     def __init__(self, config: SyncerConfig, checkpoints: Checkpoints) -> None:
+        self.watchdog = Watchdog()
         self._config = config
         self._checkpoints = checkpoints
         self._thread = ThreadPoolExecutor(1, "results")
@@ -41,7 +43,12 @@ class ResultWriter:
 
     def start(self, model: GlobalModel, summary: dict[str, Any], *, has_storage: bool = True) -> None:
         """Queue a background write of the summary and the model. It also retries what an earlier write failed at."""
-        self._job = self._thread.submit(self._write, model, summary, has_storage=has_storage)
+
+        def write() -> None:
+            with self.watchdog.operation():
+                self._write(model, summary, has_storage=has_storage)
+
+        self._job = self._thread.submit(write)
 
     def take_error(self) -> str:
         """Wait for the latest write, and return why it failed, or ''. Raises Superseded."""

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
-from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from typing import NamedTuple, cast
 
@@ -39,7 +39,7 @@ from ..common.run.metrics import LoggedValue
 from ..common.tensors.kernels import load_kernels
 from .data_server import DataServer
 from .final_results import ResultWriter, describe_finished_run, summarize, warn_outliers
-from .keep_alive import KeepAlive
+from .keep_alive import KeepAlive, Wait
 from .model import spill
 from .model.global_model import GlobalModel, MergeResult
 from .outdated_storage import StoredRun
@@ -65,6 +65,7 @@ from .storage.log_reader import LogReader
 from .storage.log_writer import MAX_RETRY_SECONDS, LogWriter
 from .storage.model_file import read_model
 from .storage.run_setup import read_setup, write_setup
+from .storage.stall import Deadline, Watchdog
 from .storage.writer import CheckpointWriter
 from .transport import Transport
 
@@ -166,7 +167,6 @@ class Syncer:
                 while not core.leader.ended:
                     self._turn(core)
             if not isinstance(self._error, Superseded):
-                self._lease.busy(core.store.payload_bytes["model_bytes"])
                 self._save_end(core)
 
     def stop(self) -> None:
@@ -233,10 +233,20 @@ class Syncer:
         while leader.actions:
             self._output(leader, cast("actions.Output", leader.actions.popleft()))
 
-    def _busy(self, work: str, pending_bytes: int = 0) -> AbstractContextManager[None]:
-        """Keep the lease and the learners while work on the whole model blocks the loop. See `KeepAlive.during`."""
-        self._lease.busy()
-        return self._keep_alive.during(work, self.checkpoints.log.term, pending_bytes)
+    @contextmanager
+    def _busy(self, work: str, pending_bytes: int = 0) -> Iterator[None]:
+        """Run work on the whole model in this thread, with a deadline of its own. See `Deadline.postpone`."""
+        watchdog = Watchdog()
+        with watchdog.operation(pending_bytes), self._blocked_by(work, watchdog):
+            yield
+
+    @contextmanager
+    def _blocked_by(self, work: str, watchdog: Watchdog) -> Iterator[None]:
+        """Keep the lease and the learners while a thread's work blocks the loop. See `KeepAlive.during`."""
+        self._lease.busy(watchdog.has_stalled)
+        with self._keep_alive.during(Wait(work, watchdog.has_stalled), self.checkpoints.log.term):
+            yield
+        self._lease.busy(Deadline().has_passed)  # the code up to the next turn may hang too
 
     def _start_run(self, leader: Leader, seeding: Seeding, model: GlobalModel) -> SyncerCore:
         """Make version 0 durable, and return a core that serves it."""
@@ -564,15 +574,17 @@ class Syncer:
         Like the final checkpoint, a write has no deadline unless it is failing. Abandoning it is safe, because it has
         not been published.
         """
+        deadline = Deadline(core.store.payload_bytes["model_bytes"])
+        writing = Wait("writing its log", deadline.has_passed, Silence(SLOW_SAVE_SECONDS))
+        self._lease.busy(deadline.has_passed)
         self._take_merged(core)
-        notices = Silence(SLOW_SAVE_SECONDS)
         while core.wal.is_writing:
             self._take_logged(core, SAVED_SECONDS)
             seconds = self.clock.now() - core.wal.began_at
             patience = self.config.stop_seconds if self._stop_requested else PATIENCE_SECONDS
             if core.health.storage_problem and seconds >= patience:
                 return core.health.storage_problem
-            self._keep_alive.announce_if_due("writing its log", core.leader.term, seconds, notices)
+            self._keep_alive.announce_if_due(writing, core.leader.term)
         return ""
 
     def _close_writer(self) -> bool:
@@ -604,12 +616,13 @@ class Syncer:
             core.rounds.close_accounts()
         core.rounds.close_tape()
         self._carry_out(core)
-        with self._busy("writing its last checkpoint", model_bytes):
+        with self._blocked_by("writing its last checkpoint", self.writer.watchdog):
             saved = not outage and self._close_writer()
         self._take_written(core)
         self._carry_out(core)
-        with self._busy("exporting the model", model_bytes):
+        with self._busy("hashing the model", model_bytes):
             summary = summarize(core, self.transport, telemetry)
+        with self._blocked_by("exporting the model", self._results.watchdog):
             self._results.start(core.store.model, summary, has_storage=not outage)
             error = self._results.take_error()
         if error:

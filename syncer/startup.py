@@ -14,7 +14,7 @@ from ..common.printable import first_names
 from ..common.registry.keys import RedisKeys
 from ..common.run.folder import RunFolder
 from ..common.run.versions import is_outdated
-from .keep_alive import KeepAlive
+from .keep_alive import KeepAlive, Wait
 from .listener import Listener
 from .outdated_storage import StoredRun, is_served_elsewhere, objecting_learners
 from .rounds.division import SavedDivision
@@ -26,6 +26,7 @@ from .storage.model_file import check_model_file, save_model
 from .storage.origin import find_origin
 from .storage.published import read_kept
 from .storage.run_setup import read_setup
+from .storage.stall import Watchdog
 from .transport import Transport
 
 WARNING_SECONDS = 30.0
@@ -145,7 +146,9 @@ class Startup:
         if not is_restart and self._listener.connected_seconds < min(LISTEN_SECONDS, self.config.listen_seconds):
             return False
         if not is_seeded:
-            with self._keep_alive.during("reading --init", self._listener.term):
+            watchdog = Watchdog()
+            wait = Wait("reading --init", watchdog.has_stalled)
+            with watchdog.operation(), self._keep_alive.during(wait, self._listener.term):
                 self._prepare_init()
         # Learners and Redis ignore lower terms, including those of an earlier run with the same name.
         known_term = max(self._listener.term, self._telemetry.registry.stored_term())

@@ -52,7 +52,7 @@ def write_folder(
     def hashed(file: str, chunks: Iterable[Bytes]) -> Iterator[Bytes]:
         size = 0
         checksum = blake3()
-        for chunk in with_progress(chunks):
+        for chunk in chunks:
             size += len(chunk)
             checksum.update(chunk)
             yield chunk
@@ -60,8 +60,9 @@ def write_folder(
 
     for file, tensors in files.items():
         chunks = tensor_chunks({key: (each.dtype, each.shape) for key, each in tensors.items()}, tensors.__getitem__)
-        storage.upload(f"{name}/{tag}{file}", hashed(file, chunks), sum(each.nbytes for each in tensors.values()))
-    storage.upload(f"{name}/{tag}{STATE}", hashed(STATE, [document]), len(document))
+        tensor_bytes = sum(each.nbytes for each in tensors.values())
+        storage.upload(f"{name}/{tag}{file}", hashed(file, with_progress(chunks)), tensor_bytes)
+    storage.upload(f"{name}/{tag}{STATE}", hashed(STATE, with_progress([document])), len(document))
     manifest = stored.encode(Manifest(format=stored.FORMAT, tag=tag, files=listed))
     try:
         storage.create(f"{name}/{MANIFEST}", [manifest])

@@ -22,8 +22,8 @@ from typing import IO
 
 from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, SettingError, Superseded
 from ...common.run import stored
-from . import stall
 from .log import Log
+from .stall import Deadline
 
 KEY = "lease"
 LOCK = "lock"
@@ -87,9 +87,7 @@ class Lease:
             holder=process_name(), term=log.term, seconds=seconds, lock=_identity(self._lock), position=log.position
         )
         self._connected_at = time.monotonic()
-        self._is_busy = True
-        """Whether long work blocks the loop, as the recovery does at first."""
-        stall.note_progress()
+        self._has_stalled: Callable[[], bool] = Deadline().has_passed  # the recovery comes before the first turn
         self._state = "held"
         self._steps = 0
         self._is_lapsing = False
@@ -103,16 +101,13 @@ class Lease:
             raise self.superseded
         if connected:
             self._connected_at = time.monotonic()
-        self._is_busy = False
+        self._has_stalled = self._is_turn_overdue
 
-    def busy(self, pending_bytes: int = 0) -> None:
-        """Keep renewing through a long blocking operation, until it stalls or `turn` is called."""
-        stall.note_progress(pending_bytes)
-        self._is_busy = True
+    def busy(self, has_stalled: Callable[[], bool]) -> None:
+        """Keep renewing through a long blocking operation, until it `has_stalled` or `turn` is called."""
+        self._has_stalled = has_stalled
 
-    def _has_stalled(self) -> bool:
-        if self._is_busy:
-            return stall.has_stalled()
+    def _is_turn_overdue(self) -> bool:
         return time.monotonic() - self._connected_at > PATIENCE * self._seconds
 
     def release(self, *, finished: bool = False, steps: int = 0) -> None:

@@ -15,6 +15,7 @@ from ..protocol.actions import Event, RecordEvaluation, Save
 from ..protocol.bookkeeping import Bookkeeping
 from .backend import patiently
 from .checkpoint import Checkpoints
+from .stall import Watchdog
 
 RETRY_SECONDS = 5.0
 """Initial delay after a failed write; it doubles with each consecutive failure, up to RETRY_LIMIT_SECONDS."""
@@ -29,6 +30,7 @@ class CheckpointWriter:
     """
 
     def __init__(self, checkpoints: Checkpoints, *, retry_seconds: float = RETRY_SECONDS) -> None:
+        self.watchdog = Watchdog()
         self.saved = 0
         self.failures = 0
         self.last_error = ""
@@ -115,10 +117,11 @@ class CheckpointWriter:
     def _run_next(self) -> bool:
         """Wait for a job and run it; False when closing. Holds no reference to a snapshot afterwards."""
         job = self._next()
-        if isinstance(job, Save):
-            self._write(job)
-        elif isinstance(job, RecordEvaluation):
-            self._record(job)
+        with self.watchdog.operation():
+            if isinstance(job, Save):
+                self._write(job)
+            elif isinstance(job, RecordEvaluation):
+                self._record(job)
         return job is not None
 
     def _next(self) -> Save | RecordEvaluation | None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,6 +15,7 @@ from decoupled_diloco.common.net.messages import Call, Goodbye, Hello, SyncerHea
 from decoupled_diloco.common.registry.registry import list_runs, read_status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.syncer import loop
+from decoupled_diloco.syncer.storage import stall
 from learner_thread import LearnerThread
 from logged import logged
 from syncer_run import SyncerRun, syncer_run
@@ -23,6 +26,18 @@ def wait_for_heartbeats(learner: LearnerThread) -> None:
     """Return once the syncer has kept running for several times LINGER_SECONDS."""
     before = len(learner.all_heard(SyncerHeartbeat))
     wait_for(lambda: len(learner.all_heard(SyncerHeartbeat)) >= before + 10, "the syncer still sends heartbeats")
+
+
+@contextmanager
+def hung_checkpoints(run: SyncerRun) -> Iterator[None]:
+    gate = threading.Event()
+    save = run.syncer.checkpoints.save
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(run.syncer.checkpoints, "save", lambda *what: gate.wait() and save(*what))
+        try:
+            yield
+        finally:
+            gate.set()
 
 
 def test_a_run_ends_with_one_last_round_of_every_fragment_and_books_without_pending(tmp_path: Path) -> None:
@@ -76,6 +91,20 @@ def test_a_stopped_syncer_waits_for_a_slow_last_checkpoint(tmp_path: Path, monke
         newest = store.newest()
         assert newest is not None
         assert sum(newest.snapshot.versions) == 1
+
+
+def test_a_healthy_thread_does_not_hide_a_hung_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with logged(tmp_path) as events, syncer_run(tmp_path / "run", checkpoint_every=0) as run:
+
+        def is_reported() -> bool:
+            stall.note_progress(10**10)
+            return bool(events("syncer_stalled") and events("lease_not_renewed"))
+
+        run.learner("a", merges=0).merge()
+        monkeypatch.setattr(stall, "STALL_SECONDS", 1.0)
+        with hung_checkpoints(run):
+            run.syncer.stop()
+            wait_for(is_reported, "the stall is reported")
 
 
 def test_the_end_is_published_also_where_the_disk_takes_nothing_any_more(
