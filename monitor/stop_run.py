@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import time
 from contextlib import ExitStack, closing
 
 from ..common.config import DEFAULT_BROKER, NAME_PATTERN, check_bounds
 from ..common.errors import PeerLost, Refused, SettingError
+from ..common.log import Silence
 from ..common.net.auth_keys import held_key, run_of
 from ..common.net.brokers import BrokerList, contexts_for
 from ..common.net.messages import Stop, SyncerHeartbeat
@@ -59,8 +59,10 @@ def stop_run(address: str, run: str, key: KeySource | None = None, timeout_secon
         for place, context in contexts.items():
             uplinks[place] = PublishSocket(context, place.control_in, hwm_messages=CONTROL_MESSAGES, key=held)
             stack.callback(uplinks[place].close, linger=False)
-        deadline = time.monotonic() + timeout_seconds
-        has_reported_wait = False
+        began = time.monotonic()
+        deadline = began + timeout_seconds
+        notices = Silence()
+        work = "respond"
         while time.monotonic() < max(deadline, brokers.busy_at + timeout_seconds):
             brokers.wait(POLL_SECONDS)
             for heartbeat in brokers.leader_heartbeats():
@@ -70,9 +72,12 @@ def stop_run(address: str, run: str, key: KeySource | None = None, timeout_secon
                     raise SettingError(f"run {run} has no model yet, so it cannot finish; stop it with Ctrl-C")
                 if heartbeat.state == "draining":
                     deadline = time.monotonic() + timeout_seconds
-            if math.isfinite(brokers.busy_at) and not has_reported_wait:
-                has_reported_wait = True
-                echo("diloco: waiting for the syncer, which is reading or writing the model", err=True)
+                    work = "merge the last deltas" if heartbeat.calls else "write the final checkpoint to its storage"
+            if not brokers.has_leader:
+                work = "read or write the model" if brokers.busy_at > began else "respond"
+            seconds = time.monotonic() - began
+            if notices.report_due(seconds):
+                echo(f"diloco: waiting for the syncer to {work} ({seconds:.0f} s so far)", err=True)
             if brokers.leader is not None:
                 uplinks[brokers.leader].refresh()
                 uplinks[brokers.leader].send(request)

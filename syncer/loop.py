@@ -120,6 +120,7 @@ class Syncer:
         self.rerun_error: SettingError | None = None
         """Set if `run` has returned at once, because an earlier hub has finished the run."""
         self._lease: Lease
+        self._final_save: Wait | None = None
         self._stop_requested = self._dismisses_learners = False
         self._log_writer: LogWriter
         self._log_reader: LogReader
@@ -434,7 +435,12 @@ class Syncer:
     def _take_written(self, core: SyncerCore) -> None:
         """Report the checkpoint writer's events, and finish the run once the final save has been attempted."""
         core.actions.extend(self.writer.events())
-        if core.awaits_save and self.writer.settled:
+        if not core.awaits_save:
+            return
+        if self._final_save is None:
+            self._final_save = Wait("writing the final checkpoint", self.writer.watchdog.has_stalled)
+        has_stalled = self._final_save.log_if_due(self.telemetry.log)
+        if self.writer.settled or has_stalled:  # the log holds the final model, so the learners can have it
             with self._busy("hashing the final model", core.store.payload_bytes["model_bytes"]):
                 core.finish(time.monotonic())
             core.end_of_run.restart_wait(time.monotonic())
@@ -578,6 +584,7 @@ class Syncer:
         writing = Wait("writing its log", deadline.has_passed, Silence(SLOW_SAVE_SECONDS))
         self._lease.busy(deadline.has_passed)
         self._take_merged(core)
+        self._carry_out(core)
         while core.wal.is_writing:
             self._take_logged(core, SAVED_SECONDS)
             seconds = self.clock.now() - core.wal.began_at
@@ -611,7 +618,8 @@ class Syncer:
         if not outage:
             self._take_evaluations(core)
             # Before closing the ledger, or a learner that returns later would be counted twice.
-            core.save(self.clock.now())
+            core.save_before_exit(self.clock.now())
+            outage = self._flush_log(core)
         if self.finished:
             core.rounds.close_accounts()
         core.rounds.close_tape()

@@ -606,7 +606,8 @@ class SyncerCore:
                     self._save_final_model(now)
                 case unknown:
                     assert_never(unknown)
-        if self.wal.needs_checkpoint(sum(rounds.sizes), self.settings.checkpoint_every, now):
+        # During the last rounds, the final checkpoint is about to follow.
+        if rounds.is_running and self.wal.needs_checkpoint(sum(rounds.sizes), self.settings.checkpoint_every, now):
             self.save(now)
 
     def _update_exclusions(self, now: float) -> None:
@@ -688,6 +689,15 @@ class SyncerCore:
         )
         # The bookkeeping refers to live state, which may change before the action is executed.
         self.actions.append(Save(model.snapshot(), copy.deepcopy(bookkeeping), step))
+
+    def save_before_exit(self, now: float) -> None:
+        """Save what has changed: only the bookkeeping if the final model has its checkpoint. The log must be idle."""
+        has_final_checkpoint = self.rounds.ending.state == "drained" and not self.wal.has_merges_since_checkpoint
+        if has_final_checkpoint:
+            self.wal.begin(self.rounds, now)
+            self.actions.append(AppendLog())
+        else:
+            self.save(now)
 
     def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> Bookkeeping:
         return Bookkeeping(

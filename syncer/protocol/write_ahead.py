@@ -146,6 +146,10 @@ class WriteAhead:
     def is_writing(self) -> bool:
         return self._in_flight is not None
 
+    @property
+    def has_merges_since_checkpoint(self) -> bool:
+        return self._bytes > 0
+
     def hold(self, receipt: Receipt) -> None:
         """Request a log entry, and delay `receipt` until it is durable. Only a learner's latest receipt is kept."""
         self._waiting_receipts[receipt.name] = receipt

@@ -26,6 +26,8 @@ from .backend import Storage
 from .log import Log
 
 BEST = "best.json"
+LATE_EVALUATION = "evaluation.json"
+"""An optional file in a checkpoint's folder, for a model that was evaluated after its save, as the final one is."""
 Wanted = int | Literal["best"]
 """Selects a stored model: by its global step, or 'best' for the lowest evaluation loss."""
 
@@ -142,9 +144,16 @@ def describe_checkpoint(name: FolderName, state: CheckpointState) -> KeptModel:
 def read_checkpoint(storage: Storage, name: FolderName) -> KeptModel | None:
     """Describe a checkpoint without reading its tensors. Returns None if it is damaged. Raises OSError."""
     try:
-        return describe_checkpoint(name, read_folder(storage, str(name), CheckpointState, files=())[1])
+        model = describe_checkpoint(name, read_folder(storage, str(name), CheckpointState, files=())[1])
     except Malformed:
         return None
+    with suppress(FileNotFoundError, ValueError):
+        return replace(model, evaluation=stored.decode(storage.get(f"{name}/{LATE_EVALUATION}"), Evaluation))
+    return model
+
+
+def write_late_evaluation(storage: Storage, name: FolderName, evaluation: Evaluation) -> None:
+    storage.put(f"{name}/{LATE_EVALUATION}", stored.encode(evaluation))
 
 
 def best_model(evaluation: Evaluation, checkpoint: FolderName | None, log_upto: int) -> KeptModel:
@@ -192,7 +201,7 @@ def kept_models(storage: Storage, evaluations: Sequence[Evaluation] = ()) -> lis
     """
     names = list_folders(storage, CHECKPOINT)[0]
     best = read_best(storage)
-    # The end of a run saves the same weights twice. The newer checkpoint stands for both.
+    # A pause can save the same weights again. The newer checkpoint stands for both.
     models: dict[tuple[int, ...], KeptModel] = {}
     for each in filter(None, (read_checkpoint(storage, name) for name in names)):
         models[each.versions] = replace(each, due_step=each.due_step or models.get(each.versions, each).due_step)

@@ -48,6 +48,7 @@ from .catalog import (
     read_best,
     read_checkpoint,
     write_best,
+    write_late_evaluation,
 )
 from .log import Log
 from .retention import evaluation_window, thin
@@ -219,8 +220,13 @@ class Checkpoints:
             return True
         if self._evaluation is None or sum(evaluation.versions) >= sum(self._evaluation.versions):
             self._evaluation = evaluation  # learners repeat older ones after a restart
-        if lowest and evaluation.loss >= lowest.loss:
-            return True
+        is_kept = True
+        if lowest is None or evaluation.loss < lowest.loss:
+            is_kept = self._keep_as_best(evaluation, log_position)
+        self._add_to_checkpoint(evaluation)
+        return is_kept
+
+    def _keep_as_best(self, evaluation: Evaluation, log_position: int) -> bool:
         models = self._intact_models(list_folders(self.storage, CHECKPOINT)[0])
         model = locate(evaluation, models, self.log, log_position)
         if model is None:
@@ -228,6 +234,15 @@ class Checkpoints:
         self._unwritten_best = model
         self._write_best()
         return True
+
+    def _add_to_checkpoint(self, evaluation: Evaluation) -> None:
+        """Store `evaluation` with the newest checkpoint, if that holds the evaluated model."""
+        if self._intact is None:
+            return
+        newest = self._described.get(self._intact) or read_checkpoint(self.storage, self._intact)
+        if newest is not None and newest.versions == evaluation.versions:
+            self.log.check()
+            write_late_evaluation(self.storage, self._intact, evaluation)
 
     def _write_best(self) -> None:
         if self._unwritten_best is not None:

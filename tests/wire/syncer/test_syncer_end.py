@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -13,9 +14,12 @@ import pytest
 from decoupled_diloco.common.errors import SaveFailed
 from decoupled_diloco.common.net.messages import Call, Goodbye, Hello, SyncerHeartbeat
 from decoupled_diloco.common.registry.registry import list_runs, read_status
+from decoupled_diloco.common.run.evaluation import Evaluation
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
+from decoupled_diloco.monitor.stop_run import stop_run
 from decoupled_diloco.syncer import loop
 from decoupled_diloco.syncer.storage import stall
+from decoupled_diloco.syncer.storage.catalog import kept_models
 from learner_thread import LearnerThread
 from logged import logged
 from syncer_run import SyncerRun, syncer_run
@@ -105,6 +109,42 @@ def test_a_healthy_thread_does_not_hide_a_hung_checkpoint(tmp_path: Path, monkey
         with hung_checkpoints(run):
             run.syncer.stop()
             wait_for(is_reported, "the stall is reported")
+
+
+@pytest.mark.slow
+def test_stop_says_that_it_waits_for_the_final_checkpoint(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with ThreadPoolExecutor() as pool, logged(tmp_path) as events, syncer_run(tmp_path / "run") as run:
+        run.learner("a").wait_heard(Call)
+        with hung_checkpoints(run):
+            stopping = pool.submit(stop_run, run.address, "run", timeout_seconds=60)
+            wait_for(lambda: "to write the final checkpoint" in capsys.readouterr().err, "the command reports", 60)
+            wait_for(lambda: events("syncer_busy"), "the syncer reports")
+        assert stopping.result().model_hash
+
+
+def test_learners_get_the_final_model_if_its_checkpoint_stalls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stall, "STALL_SECONDS", 1.0)
+    with logged(tmp_path) as events, syncer_run(tmp_path / "run", steps=3) as run, hung_checkpoints(run):
+        run.learner("a").wait_finished()
+        assert any("final checkpoint" in event["message"] for event in events("syncer_stalled"))
+
+
+@pytest.mark.parametrize("checkpoint_every", [0, 3])
+def test_the_final_checkpoint_is_written_once(tmp_path: Path, checkpoint_every: int) -> None:
+    with logged(tmp_path) as events, syncer_run(tmp_path / "run", steps=3, checkpoint_every=checkpoint_every) as run:
+        model_hash = run.learner("a").wait_finished().model_hash
+        run.stop()
+        run.start()
+        assert run.core.end_of_run.model_hash == model_hash
+        run.stop()
+        assert [event["step"] for event in events("checkpoint")] == [3]
+
+    checkpoints = run.syncer.checkpoints
+    first = Evaluation(step=0, loss=1.0, metric="eval_loss", source="", versions=(0,) * len(run.versions))
+    final = first.replace(step=3, loss=2.0, versions=run.versions)
+    for evaluation in (first, final):
+        checkpoints.record_evaluation(evaluation, checkpoints.log.position)
+    assert [model.evaluation for model in kept_models(checkpoints.storage)] == [first, final]
 
 
 def test_the_end_is_published_also_where_the_disk_takes_nothing_any_more(
