@@ -604,8 +604,7 @@ class SyncerConfig(Settings):
     dismiss_seconds: float = 30.0
     """Seconds to wait for dismissed learners to leave, counted from the latest chunk of their last deltas."""
     drain_seconds: float = 30.0
-    """Seconds without a message from any learner after which the syncer of a finished run exits, even if some learners
-    have not left. The exit code is still 0."""
+    """Seconds of silence after which a finished run stops waiting for a learner to leave. The exit code is still 0."""
     drain_most_seconds: float = 600.0
     """Maximum seconds to serve a finished run once its learners have downloaded the final model."""
     key: KeySource | None = None

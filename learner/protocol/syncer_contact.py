@@ -116,15 +116,23 @@ class SyncerContact:
         )
         if self._mailbox.connection.refusal:
             message += f": {self._mailbox.connection.refusal}"
-        ahead = silent / heartbeat.step_seconds if heartbeat.step_seconds else 0.0
+        return Orphaned(message + self._final_model_hint(silent))
+
+    def _final_model_hint(self, silent_seconds: float) -> str:
+        """Return a clause that says where the final model is, if the run has probably finished; otherwise ''."""
+        heartbeat = self.heartbeat
+        if heartbeat is None:
+            return ""
+        ahead = silent_seconds / heartbeat.step_seconds if heartbeat.step_seconds else 0.0
         should_have_ended = heartbeat.state == "running" and heartbeat.t + ahead >= heartbeat.steps
-        if heartbeat.state in ("draining", "finished") or should_have_ended:
-            message += (
-                f"; the run was at step {heartbeat.t} of {heartbeat.steps} and has probably finished: its final model "
-                "is model.safetensors in its syncer's folder; while `diloco syncer --broker "
-                f"{config.broker.split(',')[0]} --dir FOLDER` runs there, a restarted learner receives it"
-            )
-        return Orphaned(message)
+        was_ending = heartbeat.state in ("draining", "finished") or bool(heartbeat.model_hash)
+        if not (was_ending or should_have_ended):
+            return ""
+        return (
+            f"; the run was at step {heartbeat.t} of {heartbeat.steps} and has probably finished: its final model "
+            "is model.safetensors in its syncer's folder; while `diloco syncer --serve-finished --broker "
+            f"{self._config.broker.split(',')[0]} --dir FOLDER` runs there, a restarted learner receives it"
+        )
 
     def note_connected(self, now: float) -> None:
         """Record that the broker accepts this learner's messages. Also called during the join, to suppress warnings."""
@@ -155,6 +163,7 @@ class SyncerContact:
         silence = f"no heartbeat of run {self._me.run} has arrived from {self._config.broker} for {seconds:.0f} s{why}"
         if self._me.role != "learner":
             return f"{silence}; the observed model stays at its latest version until heartbeats resume"
+        silence += self._final_model_hint(seconds)
         limit = self._config.orphan_timeout_seconds
         return (
             f"{silence}; {self._me.name} continues training and sends its work once heartbeats resume, or saves the "

@@ -182,8 +182,9 @@ class SyncerCore:
         # A run that was interrupted in its last rounds finishes before its learners have restarted.
         is_alone = self.leader.term > 1 and all(m.is_restored for m in self.rounds.members.by_name.values())
         # A learner that fell silent around the last rounds may only be cut off, and still needs the final model.
-        present = (*self.rounds.members.live(), *self.rounds.ending.missing(self.rounds.members))
-        self.end_of_run.finish(model_hash, [member.who for member in present], real, is_resumed=is_resumed or is_alone)
+        missing = self.rounds.ending.missing(self.rounds.members, self.rounds.ending.ended_at)
+        heard_at = {member.who: member.heard_at for member in (*self.rounds.members.live(), *missing)}
+        self.end_of_run.finish(model_hash, heard_at, real, is_resumed=is_resumed or is_alone)
         self.rounds.finish()
         self.rounds.annotate_tape("final_model", model_hash=model_hash)
         self.time_limit.stop()
@@ -235,6 +236,7 @@ class SyncerCore:
             if isinstance(message, Identified) and not isinstance(message, Delta):
                 self.status.on_accepted(message.who, message.KIND)
             if isinstance(message, Hello | Fetch | LearnerHeartbeat | Metrics):
+                self.end_of_run.note_heard(message.who, now)
                 self.end_of_run.note_activity(real, is_downloading=isinstance(message, Fetch | LearnerHeartbeat))
 
     def _dispatch(self, message: Message, now: float, real: float) -> None:
@@ -278,7 +280,7 @@ class SyncerCore:
             self.time_limit.count_outage(real)
         reply = self.admission.hello(hello, now, finished=self.is_finished)
         gets_final_model = (reply.verdict, hello.role) == ("finished", "learner")
-        if gets_final_model and self.end_of_run.wait_for(hello.who):
+        if gets_final_model and self.end_of_run.wait_for(hello.who, now):
             self.actions.event("joined_after_end", learner=hello.name)
         if hellos := self.admission.gate.release():
             self._start(hellos, now, real)
@@ -379,7 +381,7 @@ class SyncerCore:
         if was_lost:
             self.actions.event("returned", learner=member.name)
             if self.is_finished:
-                self.end_of_run.wait_for(member.who)
+                self.end_of_run.wait_for(member.who, now)
         if self.loss_should_fall is None and self._lowest_evaluation is not None:
             self.loss_should_fall = is_training_loss(self._lowest_evaluation.loss, self.rounds.members.live())
         if self.loss_should_fall is not False:
@@ -568,7 +570,7 @@ class SyncerCore:
         if self.leader.heartbeats.due_in(self._urgent_state(), real) <= 0:
             self._publish_heartbeat(now, real)
         self._log_if_due(now)
-        self._end_if_over(real)
+        self._end_if_over(now, real)
 
     def _serve_fetches(self) -> None:
         for message in self.store.retransmissions.next_batch(self.rounds.clock.t):
@@ -637,13 +639,13 @@ class SyncerCore:
         if not self.store.model.plan.fragments[closed.call.fragment].is_averaged:
             self.status.on_weighed(closed.answers, weighting.shares, weighting.clips)
 
-    def _end_if_over(self, real: float) -> None:
+    def _end_if_over(self, now: float, real: float) -> None:
         """Exit once a finished run has been served, or a requested stop is complete."""
         stop_requested_at = self.end_of_run.stop_requested_at
         if self.is_finished:
-            if self.end_of_run.may_exit(real):
+            if self.end_of_run.may_exit(now, real):
                 self.leader.end()
-            elif notice := self.end_of_run.due_notice(real):
+            elif notice := self.end_of_run.due_notice(now, real):
                 self.actions.event("awaiting_learners", message=notice)
         elif stop_requested_at is not None:
             self._continue_stop(is_overdue=real - stop_requested_at >= self.config.stop_seconds)

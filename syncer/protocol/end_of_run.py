@@ -1,13 +1,14 @@
 """The end of a run: decides how long the syncer serves the final model before it exits. No I/O.
 
 After the last rounds, the syncer saves the final model and announces its hash. Each learner fetches what it lacks,
-verifies the hash, and sends a Goodbye when its script closes the session. The syncer exits once no peer has been heard
-for a quiet period, which is short if every learner has left and long if one has not.
+verifies the hash, and sends a Goodbye when its script closes the session. The syncer exits once each learner has left
+or has been silent for too long, and no other peer is fetching the model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from ...common.config import OUT_OF_TIME, SLOWEST_BYTES_PER_SECOND, SLOWEST_LOCAL_BYTES_PER_SECOND, SyncerConfig
 from ...common.log import Silence
@@ -31,10 +32,16 @@ NOTABLE_SHARE = 0.01
 """The syncer warns if at least this share of the run's tokens missed the last rounds, and so the final model."""
 
 
+class _Awaited(NamedTuple):
+    incarnation: int
+    heard_at: float
+
+
 class EndOfRun:
     """Whether the run has finished or was asked to stop, and which learners have yet to leave.
 
-    All times are on the real clock, so that a broker outage does not delay the exit.
+    A learner's silence is measured on the clock `now`, which pauses during an outage of the hub. All other times are on
+    the `real` clock, so that such an outage cannot delay the exit forever.
     """
 
     def __init__(self, config: SyncerConfig, model_bytes: int) -> None:
@@ -50,8 +57,8 @@ class EndOfRun:
         self.first_peer_seconds = config.drain_seconds
         """How long a syncer that starts on a finished run waits for its first peer, plus the time to load the model."""
         self._config = config
-        self._awaited: dict[str, int] = {}
-        """Name -> incarnation of the learners that have not left the finished run."""
+        self._awaited: dict[str, _Awaited] = {}
+        """The learners that have not left the finished run, by name."""
         self._notices = Silence(NOTICE_SECONDS)
         self._is_resumed = False
         self._finished_at = 0.0
@@ -66,26 +73,26 @@ class EndOfRun:
         self._transfer_seconds = model_bytes / SLOWEST_BYTES_PER_SECOND
         """Transfers postpone a deadline by at most this, so that a peer cannot keep the syncer alive forever."""
 
-    def finish(self, model_hash: str, learners: Iterable[Who], real: float, *, is_resumed: bool) -> None:
-        """Start serving the saved final model to `learners`. `is_resumed`: learners may be restarting too."""
+    def finish(self, model_hash: str, heard_at: Mapping[Who, float], real: float, *, is_resumed: bool) -> None:
+        """Start serving the final model to the learners in `heard_at`. `is_resumed`: learners may be restarting too."""
         self.model_hash = model_hash
         self._finished_at = real
         self._is_resumed = is_resumed
         self._heard_at = None
-        for who in learners:
-            self.wait_for(who)
+        for who, at in heard_at.items():
+            self.wait_for(who, at)
 
     def restart_wait(self, real: float) -> None:
         """Count the wait for the learners from now. Hashing a large model, or starting a script, takes minutes."""
         self._finished_at = real
 
-    def wait_for(self, who: Who) -> bool:
+    def wait_for(self, who: Who, heard_at: float) -> bool:
         """Delay the exit until this learner leaves, replacing any earlier process of its name. True if it was added."""
         name, incarnation = who
         is_full = name not in self._awaited and len(self._awaited) >= MAX_AWAITED
-        if is_full or self._awaited.get(name) == incarnation:
+        if is_full or self._awaits(who):
             return False
-        self._awaited[name] = incarnation
+        self._awaited[name] = _Awaited(incarnation, heard_at)
         return True
 
     @property
@@ -93,22 +100,34 @@ class EndOfRun:
         """The learners that have not left the finished run."""
         return sorted(self._awaited)
 
-    def due_notice(self, real: float) -> str:
+    def due_notice(self, now: float, real: float) -> str:
         """Return a message that names the learners that delay the exit, if one is due; otherwise ''."""
         seconds = real - self._finished_at
-        if self.serves_until_stopped or not self._awaited or not self._notices.report_due(seconds):
+        expected = sorted(self._expected(now))
+        if self.serves_until_stopped or not expected or not self._notices.report_due(seconds):
             return ""
         return (
             f"the run has finished; the syncer waits up to {self._exit_deadline - real:.0f} s for "
-            f"{first_names(self.awaited)} to fetch the final model, log any last values and close the session, "
+            f"{first_names(expected)} to fetch the final model, log any last values and close the session, "
             f"or until they have been silent for {self._config.drain_seconds:.0f} s. Stopping it now keeps the global "
             "model, but a script may not have saved its own files yet"
         )
 
     def note_goodbye(self, who: Who) -> None:
+        if self._awaits(who):
+            del self._awaited[who[0]]
+
+    def note_heard(self, who: Who, now: float) -> None:
+        if self._awaits(who):
+            self._awaited[who[0]] = _Awaited(who[1], now)
+
+    def _awaits(self, who: Who) -> bool:
         name, incarnation = who
-        if self._awaited.get(name) == incarnation:
-            del self._awaited[name]
+        return name in self._awaited and self._awaited[name].incarnation == incarnation
+
+    def _expected(self, now: float) -> list[str]:
+        """Return the learners that have neither left nor been silent for too long."""
+        return [name for name, each in self._awaited.items() if now - each.heard_at < self._config.drain_seconds]
 
     def note_activity(self, real: float, *, is_downloading: bool = False) -> None:
         """Record that a learner or observer has sent a message, which postpones the exit from a finished run."""
@@ -136,7 +155,7 @@ class EndOfRun:
         """Return the time from which a timeout counts: `start`, or that of a later transfer."""
         return min(max(start, transfer_at), start + self._transfer_seconds)
 
-    def may_exit(self, real: float) -> bool:
+    def may_exit(self, now: float, real: float) -> bool:
         """Return whether the syncer of the finished run should exit now.
 
         A learner sends heartbeats until it holds the final model, and one whose script logs metrics keeps sending
@@ -146,6 +165,7 @@ class EndOfRun:
         * One of them downloads until 90 s, and then leaves. The syncer exits at 92 s.
         * One has the model at 1 s, logs an evaluation at 20 s, and leaves. The syncer exits at 22 s.
         * One crashes at 1 s, or has never logged and keeps its session open. The syncer exits at 31 s.
+        * One crashed 30 s before the end, and the others leave at 1 s. The syncer exits at 3 s.
         * One has the model at 1 s, and its script keeps logging or hangs. The syncer exits at 601 s.
         """
         if self.stop_requested_at is not None:
@@ -155,7 +175,7 @@ class EndOfRun:
         if self._awaits_first_peer:
             return real - self._finished_at >= self.first_peer_seconds + self._load_seconds
         quiet_since = self._finished_at if self._heard_at is None else self._heard_at
-        is_quiet = real - quiet_since >= self._quiet_seconds()
+        is_quiet = real - quiet_since >= self._quiet_seconds() and not self._expected(now)
         is_overdue = real >= self._exit_deadline
         return is_quiet or is_overdue
 
@@ -164,8 +184,6 @@ class EndOfRun:
         return self._is_resumed and self._heard_at is None
 
     def _quiet_seconds(self) -> float:
-        if self._awaited:
-            return self._config.drain_seconds
         linger = RETURN_LINGER_SECONDS if self._is_resumed else LINGER_SECONDS
         return min(linger, self._config.drain_seconds)
 
@@ -175,7 +193,7 @@ def describe_missing_work(rounds: Rounds) -> str:
 
     The count is a lower bound, since a learner that was cut off has not reported its latest steps.
     """
-    silent = rounds.ending.missing(rounds.members)
+    silent = rounds.ending.missing(rounds.members, rounds.ending.ended_at)
     P = rounds.clock.schedule.P
     tokens = {}
     for member in (*rounds.members.live(), *silent):

@@ -15,6 +15,8 @@ from ...common.net.messages import Who
 from ...common.schema import Record
 from .membership import Member, Membership
 
+RETURN_SECONDS = 30.0
+"""The last rounds wait for a lost learner until it has been silent for this long."""
 DRAIN_SECONDS = 30.0
 DRAIN_ATTEMPTS = 4
 """At the end of a run, a fragment's final round stops waiting for a quorum of deltas after DRAIN_SECONDS, or after
@@ -83,11 +85,11 @@ class Ending:
         self.ended_at = math.inf
         self.unmet = set()
 
-    def missing(self, members: Membership) -> list[Member]:
-        """Return the learners that fell silent shortly before the last rounds, or during them. They may return."""
+    def missing(self, members: Membership, at: float) -> list[Member]:
+        """Return the lost learners that had not been silent for RETURN_SECONDS yet at the time `at`."""
         lost = (member for member in members.by_name.values() if member.state == "lost")
         unexpected = (member for member in lost if not (member.is_restored or member.leaving))
-        return [member for member in unexpected if member.heard_at > self.ended_at - DRAIN_SECONDS]
+        return [member for member in unexpected if member.heard_at > at - RETURN_SECONDS]
 
     def is_out_of_time(self, attempt_seconds: float, response_seconds: float, now: float) -> bool:
         """Whether a last round's wait for its quorum has timed out, given how long its deltas are expected to take."""

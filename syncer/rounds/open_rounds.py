@@ -17,7 +17,7 @@ from ...common.net.frames import most_calls
 from ...common.net.messages import Who
 from .accounts import Accounts
 from .clock import Clock
-from .ending import Ending
+from .ending import RETURN_SECONDS, Ending
 from .grace import OUTAGE_SECONDS, Latencies, grace_seconds
 from .last_deltas import HeldLastDeltas
 from .lead_times import RoundPlan
@@ -232,7 +232,7 @@ class OpenRounds:
             required |= self._with_pending_work(call)
         if call.drains:
             # The others have stopped training, so waiting for a silent learner to return costs them no work.
-            required |= self._missing_with_work(call)
+            required |= self._missing_with_work(call, now)
         return required <= tally.answered
 
     def _with_pending_work(self, call: OpenCall) -> set[Who]:
@@ -240,9 +240,10 @@ class OpenRounds:
         training = {member.who for member in self._members.staying() if member.step_seconds}
         return {who for who in training - call.plan.skipped if self._accounts.ledger.pending(who, call.fragment) > 0}
 
-    def _missing_with_work(self, call: OpenCall) -> set[Who]:
-        """Return the learners that fell silent around the end of the run, and may have work on the fragment."""
-        return {member.who for member in self._ending.missing(self._members) if not member.is_done_with(call.fragment)}
+    def _missing_with_work(self, call: OpenCall, now: float) -> set[Who]:
+        """Return the lost learners that may still return, and may have work on the fragment."""
+        missing = self._ending.missing(self._members, now)
+        return {member.who for member in missing if not member.is_done_with(call.fragment)}
 
     def _grace_deadline(self, call: OpenCall, tally: _Tally, now: float, *, is_complete: bool) -> float:
         """Return when a round with a quorum closes. The grace window starts the first time that this is called.
@@ -259,6 +260,11 @@ class OpenRounds:
             if self.latencies.quorum.value is None:  # or the window would stay at its limit if the others never answer
                 self.latencies.quorum.take(0.0)
             call.closes_at = max(now, call.due_at) + self._grace_seconds(call)
+        limit = self._clock.settings.grace_seconds
+        awaits_return = call.drains and limit > 0 and self._missing_with_work(call, now) - tally.answered
+        if awaits_return:
+            # A learner that returns needs time to answer. If it stays silent, the round is complete before this.
+            call.closes_at = max(call.closes_at, call.begins_at + RETURN_SECONDS + limit)
         return call.closes_at
 
     def _start_grace_window(self, call: OpenCall, now: float) -> float:
@@ -344,7 +350,7 @@ class OpenRounds:
             return True
 
         present = {member.who for member in self._members.live() if not member.is_excluded}
-        may_answer = present | self._missing_with_work(call)
+        may_answer = present | self._missing_with_work(call, now)
         if may_answer - tally.answered:
             return False
         if tally.answered == tally.done:

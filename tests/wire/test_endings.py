@@ -101,6 +101,8 @@ def test_work_that_never_arrives_is_reported_by_the_syncer_and_the_learner(
         syncer_run(tmp_path, open_length=True, sync_every=48, fragments=12) as run,
         Router(run.port) as router,
     ):
+        run.stop()
+        run.start(open_length=True, drain_seconds=30.0)
         assert cut_off_at_the_end(run, router, until=lambda: run.syncer.finished).finished
     untrained = sum(not tensor.any() for tensor in load_file(tmp_path / "model.safetensors").values())
     report = json.loads((tmp_path / "summary.json").read_text())["missing_work"]

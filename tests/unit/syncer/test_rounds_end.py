@@ -84,6 +84,34 @@ def test_the_end_asks_for_no_more_fragments_at_once_than_a_heartbeat_can_name(
     assert sorted(u.call.fragment for u in of(h.actions, Abandoned)) == ([] if answering else list(range(P)))
 
 
+@pytest.mark.parametrize(
+    ("ends_at", "returns_at", "drained_at"), [(5, None, 30), (28, None, 30), (40, None, 41), (5, 29, 31), (21, 25, 27)]
+)
+def test_the_last_rounds_wait_until_a_learner_has_been_silent_for_30_seconds(
+    ends_at: int, returns_at: int | None, drained_at: int
+) -> None:
+    h = driven(2)
+    near, far = h.workers.values()
+    second = 0
+    while h.rounds.ending.state != "drained":
+        second += 1
+        h.now += 1
+        back_for = -1 if returns_at is None else second - returns_at
+        h.step(near)
+        if back_for >= 0:
+            h.step(far)
+        for p in list(h.rounds.open.calls):
+            h.answer(near, p)
+            if back_for >= 2:  # its upload takes time
+                h.answer(far, p)
+        if second == ends_at:
+            h.rounds.end_early("stopped", h.now)
+        h.tick()
+        h.adopt_all()
+    assert second == drained_at
+    assert [far.who in h.rounds.accounts.contributors[p] for p in range(P)] == [returns_at is not None] * P
+
+
 def test_a_resumed_machine_continues_with_books_and_versions() -> None:
     h = driven(1)
     worker = h.workers["w0"]

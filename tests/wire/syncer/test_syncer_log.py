@@ -70,7 +70,7 @@ def test_a_goodbye_after_the_end_survives_a_kill(tmp_path: Path) -> None:
     with syncer_run(tmp_path, steps=1) as run:
         a = run.learner("a")
         heartbeat = a.wait_finished()
-        run.core.end_of_run.wait_for(("slow", 1))  # keeps the syncer running
+        run.core.end_of_run.wait_for(("slow", 1), math.inf)  # keeps the syncer running
         tokens = a.wait_joined().tokens + 50  # more than any heartbeat has reported
         a.alter = lambda message: replace(message, tokens=tokens) if isinstance(message, Goodbye) else message
         a.leave()
