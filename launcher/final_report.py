@@ -72,9 +72,11 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
         rows.add_row("training loss", f"{status.training_loss:.4g} (mean over learners)")
     if "passes" in shown:
         rows.add_row("passes", f"{shown['passes']:.2f} over the data, by all learners together")
-    for name in ("steps", "merges", "faults"):
+    for name in ("steps", "merges"):
         if shown[name] is not None:
             rows.add_row(name, str(shown[name]))
+    if faults := _describe_faults(status):
+        rows.add_row("faults", faults)
     for label, text in efficiency_rows(status):
         rows.add_row(label, text)
     for learner in shown_learners(status):
@@ -91,6 +93,19 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
     if worth := describe_worth(status.metrics):
         console.print(f"{worth}.", style="bold", soft_wrap=True)
     show_warnings(status, console)
+
+
+def _describe_faults(status: RunStatus) -> str:
+    """Return the number of crashes under `diloco up`, and the learners that were lost and have not returned."""
+    lost = [
+        f"{row.name} before the syncer restarted" if row.loss_step is None else f"{row.name} at step {row.loss_step}"
+        for row in status.learners
+        if row.state == "lost"
+    ]
+    if not lost:
+        return "" if status.faults is None else str(status.faults)
+    crashes = f"{status.faults} on this machine; " if status.faults else ""
+    return f"{crashes}lost {first_names(lost)}"
 
 
 def show_warnings(status: RunStatus, console: PlainConsole) -> None:

@@ -104,6 +104,13 @@ def test_every_cause_of_lost_work_has_advice(cause: str) -> None:
     assert [advice.kind for advice in advise(run, [])] == ["main_loss"]
 
 
+def test_the_final_summary_says_who_was_lost_and_when(capsys: pytest.CaptureFixture[str]) -> None:
+    learners = [learner("far", state="lost", loss_step=630), learner("near", state="left", loss_step=900)]
+    stored = [LearnerMetrics.read(each.lasting()) for each in learners]
+    show_summary(RunStatus(metrics=replace(RUN, state="finished"), learners=stored, faults=0), PlainConsole())
+    assert "faults lost far at step 630" in [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+
+
 def test_the_final_summary_says_why_work_was_lost(capsys: pytest.CaptureFixture[str]) -> None:
     run = replace(RUN, state="finished", tokens_lost=300, tokens_lost_late=300)
     far = learner("far", state="left", merged_share=0.1, recent_merged_share=0.1, upload_seconds=80.0)
