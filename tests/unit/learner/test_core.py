@@ -378,6 +378,7 @@ def test_a_learner_whose_messages_are_rejected_reports_it_in_one_message_and_con
         ({"state": "running", "t": 590, "step_seconds": 0.5}, True),
         ({"state": "running", "t": 3, "step_seconds": 0.5}, False),
         ({"state": "stopping", "t": 590, "step_seconds": 0.5}, False),
+        ({"state": "stopping", "t": 600, "model_hash": "a" * 64}, True),
     ],
 )
 def test_an_orphan_of_a_run_that_has_probably_finished_is_informed_how_to_get_its_model(
@@ -387,7 +388,7 @@ def test_an_orphan_of_a_run_that_has_probably_finished_is_informed_how_to_get_it
     for second in range(101, 163):
         joined.tick(float(second))
     assert isinstance(joined.mailbox.failure, Orphaned)
-    command = "`diloco syncer --broker tcp://127.0.0.1:5550 --dir FOLDER`"
+    command = "`diloco syncer --serve-finished --broker tcp://127.0.0.1:5550 --dir FOLDER`"
     assert (command in str(joined.mailbox.failure)) == ended
     assert f"at step {last['t']} of 600" in str(joined.mailbox.failure) or not ended
 
