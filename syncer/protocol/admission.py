@@ -84,6 +84,13 @@ class Admission:
             if not self.gate.is_open:
                 # The clock always changes, so no learner times out while the gate holds it.
                 return Reply("wait", self.gate.hold(hello, now), countdown=round(1000 * now))
+            is_new = self._rounds.members.get(hello.who) is None
+            if is_new and hello.name in self._rounds.outage.returning:
+                self._rounds.stop_awaiting(hello.name)
+            # Nothing is assigned until the previous learners have reported what they read during the outage. Without
+            # an assignment, a new learner would repeat rows, in steps that do not count.
+            if is_new and self._rounds.outage.returning and self._rounds.division.assigns_work:
+                return Reply("wait", "the syncer has restarted, and is waiting for its previous learners")
             self._join(hello, now)
         return reply
 

@@ -99,6 +99,11 @@ class Division:
             self.allocators[table.key] = Allocator(table, first_position=int(self.progress.done))
 
     @property
+    def assigns_work(self) -> bool:
+        """Whether the learners share a job or their data."""
+        return self.progress is not None or bool(self.allocators)
+
+    @property
     def counts(self) -> ReadCounts:
         return ReadCounts.total(*(allocator.counts for allocator in self.allocators.values()))
 

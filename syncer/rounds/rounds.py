@@ -128,9 +128,7 @@ class Rounds:
     ) -> Member:
         """Add a learner or return the existing member. Other incarnations of its name are retired."""
         known = self.members.get((name, incarnation))
-        if known is None:  # a new process has no work from before a restart
-            self.outage.returning.discard(name)
-        elif known.is_restored:
+        if known is not None and known.is_restored:
             self.outage.reconnected(name, now)
         member = self.members.join(name, incarnation, now)
         member.site = site
@@ -142,6 +140,11 @@ class Rounds:
         if self._is_survey_due(now) and not can_wait:
             self._update_pacing(now)
         return member
+
+    @recorded
+    def stop_awaiting(self, name: str) -> None:
+        """Stop waiting for a learner of the previous syncer, because a new process has taken its name."""
+        self.outage.returning.discard(name)
 
     @recorded
     def heartbeat(self, heartbeat: LearnerHeartbeat, now: float) -> Member | None:

@@ -394,3 +394,14 @@ def test_rows_of_an_extra_pass_do_not_replace_those_of_dead_learners(survivor: s
     for name in "abcd":
         script.add(name, at_step_50=(lambda _: False) if name == survivor else die)
     script.finish(max_passes=1.6)
+
+
+@pytest.mark.parametrize("restarted", ["a", "ab", "c"])
+def test_learners_that_restart_after_a_crash_of_the_whole_run_repeat_no_rows(restarted: str) -> None:
+    script = Script(Run(2, storage=VirtualStorage(0.01)))
+    for name in "ab":
+        script.add(name, at_step_50=die)
+    script.run.network.at(5.5, partial(script.run.network.kill_syncer, 1))
+    for index, name in enumerate(restarted):
+        script.add(name, at=7 + 5 * index, seconds=0.05)
+    script.finish(max_passes=1.06)
