@@ -100,6 +100,7 @@ class MuonWithAdamW(torch.optim.Optimizer):
     def step(self) -> None:  # type: ignore[override]
         lr = self.param_groups[0]["lr"]
         self._adam.param_groups[0]["lr"] = ADAM_RATE_RATIO * lr
+        self._adam.state = self.state  # so that state_dict() and load_state_dict() cover AdamW's moments
         self._adam.step()
         for matrices in self._stacks:
             gradients = torch.stack([cast("Tensor", matrix.grad) for matrix in matrices])
