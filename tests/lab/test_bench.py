@@ -180,3 +180,21 @@ def test_soak(tmp_path: Path) -> None:
     assert metrics["cpu_ratio"] > 0
     assert {"up", "dashboard", "redis", "broker", "syncer", "learner-3"} <= set(metrics["growth_mb"])
     assert 0 < metrics["summary_lines"] <= 60
+
+
+@pytest.mark.bench
+def test_ddp_survives_the_kill_of_a_race_with_the_model_of_one_machine(tmp_path: Path) -> None:
+    from decoupled_diloco.common.errors import SettingError
+    from diloco_lab.benchmarks.race.runner import check_requirements, read_results
+
+    try:
+        check_requirements(["ddp"])
+    except SettingError as error:
+        pytest.skip(str(error))
+    options = "--method ddp --situation kill --seed 11 --steps 120 --cut 100"
+    subprocess.run([sys.executable, "-m", "diloco_lab.cli", "race", *options.split(), "--out", tmp_path], check=True)
+    alone, ddp = read_results(tmp_path / "race.jsonl").values()
+    assert ddp.rejoin_seconds is not None
+    assert ddp.distinct_rows == alone.distinct_rows == 120 * 64
+    assert ddp.loss == pytest.approx(alone.loss, rel=0.005)
+    assert (tmp_path / "race.png").exists()
