@@ -259,7 +259,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         elif self._resumed_step:  # or the Trainer would skip rows that nobody has trained on
             training.cleanup.callback(setattr, args, "ignore_data_skip", args.ignore_data_skip)
             args.ignore_data_skip = True
-        if self._is_divided and self.session.shares_job:
+        if self._is_divided and self.session.adapter.shares_job:
             self._epochs = RunEpochs(self.session, state.max_steps, steps_per_epoch or state.max_steps)
         else:
             self._epochs = None
@@ -326,7 +326,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
     def _continue_numbering(self, state: TrainerState) -> None:
         """In mid-run, count on from the directory's last checkpoint, so that get_last_checkpoint() finds the newest."""
-        is_mid_run = self.session.progress.step > self.session.settings.start_step
+        is_mid_run = self.session.progress.step > self.session.adapter.settings.start_step
         if is_mid_run and self._last_checkpoint_step > state.global_step:
             state.global_step = self._last_checkpoint_step
             # The Trainer divides its summed losses by the steps since these two.

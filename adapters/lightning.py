@@ -303,7 +303,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         checkpoint[_RUN_KEY] = self._run
         if self.session is not None and self._training.active and not self._is_validating:
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
-            base = {spec.name for spec in self.session.plan.layout.base}
+            base = {spec.name for spec in self.session.adapter.plan.layout.base}
             with self.session.global_weights():
                 # The entries are views of the model, so copy them before the local weights return. The device may have
                 # no room for that, and the frozen base does not change.
@@ -457,7 +457,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 prefetched=[batch for batch, *_ in fetched],
             )
         if is_divided:
-            if training.session.shares_job and self._epochs is None:
+            if training.session.adapter.shares_job and self._epochs is None:
                 steps = training.script_steps
                 epoch_steps = trainer.num_training_batches / self._script_accumulation if has_length else steps
                 self._epochs = RunEpochs(training.session, steps, math.ceil(epoch_steps))

@@ -134,8 +134,8 @@ class Training:
         reseed_process(session.data_seed)
         if untrained:
             self.warn("parameters_not_trained", _UNTRAINED.format(first_names(list(untrained.values()))))
-        has_merged = any(session.versions)
-        is_continuation = session.settings.start_step > 0
+        has_merged = any(session.adapter.versions)
+        is_continuation = session.adapter.settings.start_step > 0
         lacks_local_tensors = bool(options.get("local")) and (has_merged or is_continuation) and not resumed_step
         if lacks_local_tensors and session.finished:
             session.close()
@@ -184,9 +184,9 @@ class Training:
 
         def call(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             nonlocal judged_versions
-            if self.session.versions == judged_versions:
+            if self.session.adapter.versions == judged_versions:
                 return None
-            judged_versions = self.session.versions
+            judged_versions = self.session.adapter.versions
             return original(*args, **kwargs)
 
         wrap(self.cleanup, callback, hook, call)
@@ -195,14 +195,14 @@ class Training:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
         self._has_scheduler = True
         if (set_rates := follow_run(scheduler, self.session, self.script_steps, period)) is not None:
-            self._schedules[RateWatch(scheduler, period, self.session.ramp)] = set_rates
+            self._schedules[RateWatch(scheduler, period, self.session.adapter.ramp)] = set_rates
         else:
             self.warn("schedule_is_local", _LOCAL_SCHEDULE.format(type(scheduler).__name__))
 
     def set_rates(self, *, advance: bool = True) -> None:
         for watch, set_rates in self._schedules.items():
             set_rates(advance=advance)
-            watch.record(self.session.ramp)
+            watch.record(self.session.adapter.ramp)
 
     def keep_script_rates(self) -> None:
         """Stop following each schedule whose rates the script has changed itself, or they would be overwritten."""
@@ -217,7 +217,7 @@ class Training:
         self.keep_script_rates()
         yield
         for watch in self._schedules:
-            watch.record(self.session.ramp)
+            watch.record(self.session.adapter.ramp)
 
     def compare_rows(self, loader: Any) -> None:
         """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
@@ -259,14 +259,14 @@ class Training:
         if not self.active:
             return
         # Under `diloco up`, the first copy decides when to stop. The others wait for it, so that all save one model.
-        awaits_first_copy = self._stops_run and self._copy > 1 and not self.session.may_stop
+        awaits_first_copy = self._stops_run and self._copy > 1 and not self.session.adapter.may_stop
         if not stopped_early or awaits_first_copy:
             self.session.finish()
         elif self._stops_run:
             self.session.stop_run()
         if not self.session.finished:
             self.leave()
-            if not self.session.run_stopped:
+            if not self.session.adapter.run_stopped:
                 outcome.record(outcome.STOPPED_EARLY)  # or the script's next stage or fold would join the same run
 
     def leave(self) -> None:
@@ -285,7 +285,7 @@ class Training:
             self.session.finish()  # reloads the final model, including changes that the sample missed
         self.close()
         if self.session.preempted:  # otherwise the script would treat the model as final and exit with 0
-            raise SystemExit(RunStopped.exit_code if self.session.run_stopped else 128 + signal.SIGTERM)
+            raise SystemExit(RunStopped.exit_code if self.session.adapter.run_stopped else 128 + signal.SIGTERM)
 
     def close(self, error: BaseException | None = None) -> None:
         self._left = True

@@ -35,7 +35,7 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import Self
 
-from ..common.config import COPY_VARIABLE, RunSettings, TaskSettings
+from ..common.config import COPY_VARIABLE
 from ..common.data.job import Job
 from ..common.errors import DilocoError, Diverged, LimitReached, RunStopped, SettingError
 from ..common.log import get_logger
@@ -44,7 +44,7 @@ from ..common.process import outcome
 from ..common.redaction import KeySource
 from ..common.run.folder import Setup
 from ..common.tensors.device import HostThrottle
-from ..common.tensors.fragments import MergeKind, Plan
+from ..common.tensors.fragments import MergeKind
 from ..common.units import size
 from .adapter_interface import AdapterInterface
 from .arguments import check_first_training, names_a_run, resolve_target, with_launcher_options
@@ -277,11 +277,11 @@ def join(
     session.adapter.feed.has_fixed_name = has_fixed_name
     open_sessions.add(session, session._abandon, model, target)  # noqa: SLF001
     # No warning for a late joiner that loaded the run's initial checkpoint: it loses nothing.
-    is_superseded = any(session.versions) and loaded.id == joined.weights_id
+    is_superseded = any(session.adapter.versions) and loaded.id == joined.weights_id
     is_first_rank = mesh is None or mesh.rank == 0
     warnings = session.adapter.warnings
     if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
-        is_in_mid_job = any(session.versions) or session.settings.start_step > 0
+        is_in_mid_job = any(session.adapter.versions) or session.adapter.settings.start_step > 0
         if is_in_mid_job:  # most likely a learner that resumes, which does not concern the summary
             log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
         else:
@@ -289,7 +289,7 @@ def join(
     if is_first_rank and (kept := [entry.name for entry in all_entries if entry.is_local]):
         log.info("local_tensors", learner=session.name, message=_LOCAL.format(first_names(kept)))
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
-        announce_length(link.me, link.mailbox.heartbeat, session.settings, warnings)
+        announce_length(link.me, link.mailbox.heartbeat, session.adapter.settings, warnings)
     if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
         sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
     return session
@@ -303,8 +303,8 @@ class Session:
     Attributes:
         name: The learner's name.
         run: The run's name.
-        settings: The run's settings, as sent by the syncer.
-        adapter: Further operations for the adapters of training frameworks (see docs/method/extending.md).
+        adapter: The interface for adapters of training frameworks. Scripts do not need it (see
+            docs/method/extending.md).
     """
 
     def __init__(
@@ -318,10 +318,7 @@ class Session:
         sigterm: SigtermHandler | None = None,
     ) -> None:
         self.name = link.me.name
-        self.incarnation = link.me.incarnation
         self.run = link.me.run
-        self.settings: RunSettings = joined.settings
-        self.task: TaskSettings | None = joined.task
         outcome.record_join(link.config.notice_seconds)
         self._link = link
         self._lockstep = lockstep or Lockstep(link.mailbox)
@@ -375,14 +372,22 @@ class Session:
             buffers=buffers,
             recorder=self._recorder,
             tape=self._tape,
-            setup=Setup(settings=self.settings, task=self.task),
+            setup=Setup(settings=joined.settings, task=joined.task),
         )
         link.mailbox.work.declare(link.me.script.job)
         self._boundaries.start()
         adoption.adopted()
         self._recorder.start()
-        self._feed = Feed(link, self._lockstep, self._recorder.timer, self._warnings, self.settings)
-        self.adapter = AdapterInterface(self._feed, self._checks)
+        self._feed = Feed(link, self._lockstep, self._recorder.timer, self._warnings, joined.settings)
+        self.adapter = AdapterInterface(
+            link,
+            joined.settings,
+            feed=self._feed,
+            checks=self._checks,
+            exchange=self._exchange,
+            boundaries=self._boundaries,
+            local_state=self._local_state,
+        )
         if group is not None:
             on_inputs_exhausted(self, group, Session._mirror_steps)
 
@@ -434,7 +439,7 @@ class Session:
                     break
         if not self.finish():  # otherwise the script would take its model for the final one
             self.close()
-            raise SystemExit(RunStopped.exit_code if self.run_stopped else 128 + signal.SIGTERM)
+            raise SystemExit(RunStopped.exit_code if self._boundaries.run_stopped else 128 + signal.SIGTERM)
 
     @outcome.records_errors
     @outside_inference_mode
@@ -515,7 +520,7 @@ class Session:
             yield
         except torch.OutOfMemoryError as error:
             self.abort(error)  # a fragment may be half written, so this learner must not upload anything more
-            fragment_bytes = 4 * max(fragment.length for fragment in self.plan.fragments)
+            fragment_bytes = 4 * max(fragment.length for fragment in self._exchange.plan.fragments)
             raise LimitReached(_OUT_OF_MEMORY.format(self.name, size(fragment_bytes))) from error
 
     def log(self, metrics: Mapping[str, float | Tensor] | None = None, /, **values: float | Tensor) -> None:
@@ -550,7 +555,7 @@ class Session:
         if not isinstance(metrics, Mapping | None):
             pending.warn(type(metrics).__name__, "values need names, as in session.log(eval_loss=0.5)")
         elif not self._guard.is_closed:
-            step, versions = self._evaluated or (self._progress_now().step, self.versions)
+            step, versions = self._evaluated or (self._progress_now().step, self._exchange.versions)
             pending.put({**(metrics or {}), **values}, step, versions)
         else:
             for name in (*(metrics or ()), *values):
@@ -595,7 +600,7 @@ class Session:
         self._guard.check_may_train("stop_run()")
         self._guard.check_thread("stop_run()")
         if not (self.finished or self.preempted):
-            if not self.may_stop:
+            if not self._link.may_stop:
                 log.warning("stop_not_allowed", learner=self.name, message=_MAY_NOT_STOP.format(run=self.run))
                 return False
             if self._link.mailbox.preempted_at is None:
@@ -659,9 +664,9 @@ class Session:
     def learning_rate(self, schedule: Callable[[float], float]) -> float:
         """Return the learning rate for the next step. Call it for every step, even if the script decays by epochs.
 
-        The result is `schedule(progress.fraction) * ramp`, unless the learners share a job and each takes fewer steps
+        The result is `schedule(progress.fraction)`, unless the learners share a job and each takes fewer steps
         than the script would. The rate then stays at its peak for longer (see docs/train/run-length.md), except with
-        `--compensation off`.
+        `--compensation off`. A learner that joins mid-run without optimizer state also warms up for 20 steps.
 
         Args:
             schedule: Maps the completed fraction of training, from 0 to 1, to the rate that the script uses when it
@@ -677,7 +682,7 @@ class Session:
         self._recorder.scales_lr |= progress.learners > 1
         self._job_check.rate_set_at = self.local_steps
         peak = find_peak(schedule) if progress.delay else 0.0
-        return schedule(schedule_fraction(progress, peak)) * self.ramp
+        return schedule(schedule_fraction(progress, peak)) * self._local_state.ramp
 
     @property
     def finished(self) -> bool:
@@ -686,23 +691,8 @@ class Session:
 
     @property
     def preempted(self) -> bool:
-        """Whether step() returned False because of SIGTERM (see `leave_on_sigterm`), or `run_stopped`."""
+        """Whether this learner must leave, because of SIGTERM or because the run's `diloco up` was stopped."""
         return self._boundaries.preempted
-
-    @property
-    def run_stopped(self) -> bool:
-        """Whether this learner must leave, because the run's `diloco up` was stopped with Ctrl-C."""
-        return self._boundaries.run_stopped
-
-    @property
-    def shares_job(self) -> bool:
-        """Whether the learners share the run's job, so that every learner brings its end closer."""
-        return self._link.mailbox.work.orders.job is not None
-
-    @property
-    def may_stop(self) -> bool:
-        """Whether this learner is permitted to end the run (see stop_run())."""
-        return self._link.may_stop
 
     @property
     def is_main_learner(self) -> bool:
@@ -723,7 +713,7 @@ class Session:
 
         Random at each join, and the same on all ranks of the learner.
         """
-        return self.incarnation % 2**32
+        return self._link.me.incarnation % 2**32
 
     @property
     def data_rank(self) -> int:
@@ -734,10 +724,6 @@ class Session:
     def data_world_size(self) -> int:
         """The number of distinct batches that the learner's ranks train on in each step."""
         return self._lockstep.data_world_size
-
-    @property
-    def plan(self) -> Plan:
-        return self._exchange.plan
 
     @property
     def progress(self) -> Progress:
@@ -752,32 +738,9 @@ class Session:
         return self._tape.note_progress(self._progress_now())
 
     @property
-    def ramp(self) -> float:
-        """Warm-up factor for the learning rate, from 0 to 1.
-
-        It is below 1 only during the first 20 steps of a learner that joined mid-run without optimizer state.
-        """
-        return self._local_state.ramp
-
-    @property
     def local_steps(self) -> int:
         """The number of inner steps since join()."""
         return self._exchange.counters.now.steps
-
-    @property
-    def total_steps(self) -> int:
-        """The number of inner steps since join(), plus the steps that load_state_dict() restored."""
-        return self._local_state.total_steps
-
-    @property
-    def tokens(self) -> int:
-        """The number of tokens trained on since join()."""
-        return self._exchange.counters.now.tokens
-
-    @property
-    def versions(self) -> tuple[int, ...]:
-        """For each fragment, the version (its number of merges) that was last loaded into the model."""
-        return self._exchange.versions
 
     @property
     def run_metrics(self) -> dict[str, float]:
@@ -792,8 +755,8 @@ class Session:
         progress = self._progress_now()
         metrics: dict[str, float] = {
             "step": progress.step,
-            "merges": sum(self.versions),
-            "tokens": self.tokens,
+            "merges": sum(self._exchange.versions),
+            "tokens": self.adapter.tokens,
             "run_tokens": progress.tokens,
         }
         if merges := [anchor for anchor in self._exchange.anchors if anchor.contributors]:
@@ -807,7 +770,7 @@ class Session:
         The syncer writes its checkpoints at the same global steps. Call this method after step(). All ranks of a
         learner get the same result.
         """
-        every = self.settings.checkpoint_every
+        every = self.adapter.settings.checkpoint_every
         step = self._progress_now().step
         if self._boundaries.has_idle_ranks:  # an idle rank would not take part in the save
             return False
@@ -835,8 +798,8 @@ class Session:
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> bool:
         """Restore the result of state_dict(). Call it after join() and before the first step.
 
-        The shared weights, the learning rate and `data_seed` do not change. A completed warm-up (see `ramp`) is not
-        repeated. The `local` tensors are restored even from a stale state.
+        The shared weights, the learning rate and `data_seed` do not change. A completed warm-up is not repeated.
+        The `local` tensors are restored even from a stale state.
 
         Args:
             state_dict: A state returned by state_dict().
@@ -952,7 +915,7 @@ class Session:
             if self._link.mailbox.metrics.count:  # the link decides how long to wait for the syncer's confirmation
                 patience_seconds = max(patience_seconds, self._link.config.notice_seconds)
             self._link.leave(reason, patience_seconds + GRACE_SECONDS)
-        log.info("left", learner=self.name, reason=reason, local_steps=self.local_steps, tokens=self.tokens)
+        log.info("left", learner=self.name, reason=reason, local_steps=self.local_steps, tokens=self.adapter.tokens)
 
     @contextmanager
     def _local_weights(self) -> Iterator[None]:
@@ -970,8 +933,8 @@ class Session:
     def _load_global_model(self, joined: Joined) -> None:
         if replaced := self._exchange.begin(joined):
             # With a pretrained base, the other frozen parameters were loaded too. Without one, they may be random.
-            frozen = {spec.name for spec in self.plan.layout.static if spec.kind == "frozen"}
-            is_pretrained = self.plan.layout.base or self._link.me.layout.provenance.base
+            frozen = {spec.name for spec in self._exchange.plan.layout.static if spec.kind == "frozen"}
+            is_pretrained = self._exchange.plan.layout.base or self._link.me.layout.provenance.base
             report = log.warning if is_pretrained and replaced[0] in frozen else log.info
             report("static_from_run", learner=self.name, tensors=len(replaced), first=replaced[0], message=_REPLACED)
 
@@ -994,7 +957,9 @@ class Session:
 
     def _settle_sigterm(self) -> None:
         """Restore the SIGTERM handler if the run has finished. Raise SystemExit if a signal or a stop requires it."""
-        if self.run_stopped and not self._sigterm.leave_on_sigterm:  # the script would take False as finished
+        if (
+            self._boundaries.run_stopped and not self._sigterm.leave_on_sigterm
+        ):  # the script would take False as finished
             self.close()
             raise SystemExit(RunStopped.exit_code)
         is_signaled = self.preempted

@@ -39,14 +39,12 @@ class SoloSession:
         group: Those processes, if there are several.
     """
 
-    name = run = "alone"
-    task = None
-    incarnation = data_seed = 0
+    name = "alone"
+    run = "alone"
+    data_seed = 0
     """Zero, so that a script that adds `data_seed` to its own seed keeps its usual data order."""
-    preempted = run_stopped = shares_job = False
-    may_stop = is_main_learner = True
-    ramp = 1.0
-    versions: tuple[int, ...] = ()
+    preempted = False
+    is_main_learner = True
 
     def __init__(
         self, optimizer: Optimizers, job: Job, split: DataSplit, group: distributed.ProcessGroup | None
@@ -56,25 +54,28 @@ class SoloSession:
         steps = job.total_steps
         self._accumulation_steps = job.accumulation
         self._group = group
-        self.settings = RunSettings(run=self.run, steps=steps or RunSettings.steps).starting_at(job.start_fraction)
-        self.data_rank, self.data_world_size = split.rank, split.size
-        self.local_steps = self.tokens = 0
-        self._checkpoint_step = self.settings.start_step
-        self.finished = self._has_stepped = False
+        self._settings = RunSettings(run=self.run, steps=steps or RunSettings.steps).starting_at(job.start_fraction)
+        self.data_rank = split.rank
+        self.data_world_size = split.size
+        self.local_steps = 0
+        self._tokens = 0
+        self._checkpoint_step = self._settings.start_step
+        self.finished = False
+        self._has_stepped = False
         self._sees_steps = any(isinstance(each, Optimizer) for each in as_list(optimizer))
         self._hook = register_optimizer_step_post_hook(self._note_optimizer_step)
         limit = "" if steps else "; to change that length, pass join() a job"
-        message = f"no broker is named, so this script trains without a run, for {self.settings.steps} steps{limit}"
+        message = f"no broker is named, so this script trains without a run, for {self._settings.steps} steps{limit}"
         log.info("training_alone", message=message)
 
     def _note_optimizer_step(self, *_: object) -> None:
         self._has_stepped = True
 
     def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: object = None) -> bool:  # noqa: ARG002
-        self.tokens += int(tokens)
+        self._tokens += int(tokens)
         self.local_steps += self._has_stepped or not self._sees_steps
         self._has_stepped = False
-        self.finished |= self.progress.step >= self.settings.steps
+        self.finished |= self.progress.step >= self._settings.steps
         return not self.finished
 
     def finish(self) -> bool:
@@ -96,7 +97,7 @@ class SoloSession:
             shards.split = self.data_rank, self.data_world_size
         epochs: Iterable[Iterator[T]] = loaders.read_epochs(loader, max_passes)
         if loaders.is_stream(loader):  # as in a run, continue after the batches that a checkpoint has trained on
-            epochs = [islice(chain.from_iterable(epochs), self.settings.start_step * self._accumulation_steps, None)]
+            epochs = [islice(chain.from_iterable(epochs), self._settings.start_step * self._accumulation_steps, None)]
         groups = loaders.group_steps(epochs, self.accumulation_steps, spans_epochs=not loaders.is_table(loader))
         while not self.finished:
             micro_batches = next(groups, [])
@@ -120,24 +121,22 @@ class SoloSession:
     @property
     def progress(self) -> Progress:
         return Progress(
-            self.settings.start_step + self.local_steps, self.settings.steps, tokens=self.tokens * self.data_world_size
+            self._settings.start_step + self.local_steps,
+            self._settings.steps,
+            tokens=self._tokens * self.data_world_size,
         )
-
-    @property
-    def total_steps(self) -> int:
-        return self.local_steps
 
     @property
     def run_metrics(self) -> dict[str, float]:
         return {
             "diloco/step": self.progress.step,
             "diloco/merges": 0,
-            "diloco/tokens": self.tokens,
+            "diloco/tokens": self._tokens,
             "diloco/run_tokens": self.progress.tokens,
         }
 
     def should_checkpoint(self) -> bool:
-        every = self.settings.checkpoint_every
+        every = self._settings.checkpoint_every
         is_due = self.progress.step // every > self._checkpoint_step // every
         self._checkpoint_step = self.progress.step
         return is_due
@@ -151,7 +150,7 @@ class SoloSession:
 
     @contextmanager
     def global_weights(self) -> Iterator[tuple[int, ...]]:
-        yield self.versions
+        yield ()
 
     def close(self) -> None:
         self._hook.remove()

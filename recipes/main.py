@@ -137,11 +137,11 @@ def main(
     finally:
         saved.close()
     log.info("learner_stopped", learner=config.name, finished=session.finished, local_steps=session.local_steps)
-    if session.run_stopped:
+    if session.adapter.run_stopped:
         raise RunStopped.of(session.run)
     if session.finished and save_model:
         make_stdout_expendable()
-        echo(save_learners_model(work, model, session.plan.layout, directory, session.run))
+        echo(save_learners_model(work, model, session.adapter.plan.layout, directory, session.run))
     return 0 if session.finished else stop_exit_code()
 
 
@@ -179,7 +179,7 @@ def train(
     for batch in batches if examples is None else _assigned_batches(session, examples):
         fraction = session.progress.fraction if examples is None else _decayed_fraction(session)
         loss = task.inner_step(
-            model, optimizers, batch, fraction=fraction, local_step=session.total_steps, warm_up_steps=warm_up
+            model, optimizers, batch, fraction=fraction, local_step=session.adapter.total_steps, warm_up_steps=warm_up
         )
         if not session.step(tokens=task.tokens(batch), loss=loss) or stop.is_set():
             return
@@ -202,4 +202,4 @@ def _assigned_batches(session: Session, examples: Examples) -> Iterator[Batch]:
 
 def _decayed_fraction(session: Session) -> float:
     """Return how far the learning rate has decayed, from 0 at its peak to 1 at zero, ignoring any warm-up."""
-    return 1 - session.learning_rate(lambda fraction: 1 - fraction) / session.ramp
+    return 1 - session.learning_rate(lambda fraction: 1 - fraction) / session.adapter.ramp

@@ -44,10 +44,10 @@ class SavedState:
         """Load the state into `session` if it fits the run, and return the batches to train on."""
         found, self._found = self._found, None
         if self._file is None or found is None or not session.load_state_dict(found[0]):
-            return BatchStream(task, session.settings.seed, session.name, session.incarnation)
+            return BatchStream(task, session.adapter.settings.seed, session.name, session.adapter.incarnation)
         if tape is not None:
             try:
-                shutil.copyfile(self._file.path, tape / f"{session.name}-{session.incarnation}{STATE_SUFFIX}")
+                shutil.copyfile(self._file.path, tape / f"{session.name}-{session.adapter.incarnation}{STATE_SUFFIX}")
             except OSError as error:
                 log.warning("tape_ends", file=str(tape), error=str(error))
         return found[1]

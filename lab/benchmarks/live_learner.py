@@ -36,7 +36,7 @@ class Window:
     """A measurement window: a minimum duration and, in a run, at least one full synchronization."""
 
     def __init__(self, seconds: float, session: Session | None = None) -> None:
-        self._session, self._first = session, sum(session.versions) if session else 0
+        self._session, self._first = session, sum(session.adapter.versions) if session else 0
         self._began = time.perf_counter()
         self._end = self._began + seconds
 
@@ -51,7 +51,11 @@ class Window:
 
     def syncs(self) -> float:
         """Return the number of full synchronizations so far."""
-        return (sum(self._session.versions) - self._first) / len(self._session.versions) if self._session else 0.0
+        return (
+            (sum(self._session.adapter.versions) - self._first) / len(self._session.adapter.versions)
+            if self._session
+            else 0.0
+        )
 
 
 class TimedSession:

@@ -162,7 +162,7 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
     return Result(
         loss=held_out_loss(problem),
         steps=max(learner.session.local_steps for learner in learners),
-        rows=round(max(learner.session.tokens for learner in learners) / (job.steps * job.batch_size), 3),
+        rows=round(max(learner.session.adapter.tokens for learner in learners) / (job.steps * job.batch_size), 3),
         virtual_seconds=round(network.now),
         bytes_sent=sum(learner.link.up.bytes + learner.link.down.bytes for learner in learners),
     )

@@ -90,7 +90,7 @@ class TaskTrainee:
     def restore(self, state: dict[str, Any]) -> None:
         """Continue from the state that a built-in learner saved."""
         self.session.load_state_dict(state["session"])
-        self._batches = BatchStream.resume(self.task, self.session.settings.seed, state["batches"])
+        self._batches = BatchStream.resume(self.task, self.session.adapter.settings.seed, state["batches"])
 
     def begin_step(self, share: float) -> None:
         self._train(self._partial.take(next(self._batches), share))
@@ -108,7 +108,7 @@ class TaskTrainee:
             self.optimizers,
             batch,
             fraction=self.session.progress.fraction,
-            local_step=self.earlier_steps + self.session.total_steps,
+            local_step=self.earlier_steps + self.session.adapter.total_steps,
         )
         self._step = self.task.tokens(batch), loss
 

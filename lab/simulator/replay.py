@@ -376,12 +376,12 @@ class _ReplayedLearner:
         steps, tokens = row["steps"], row["tokens"]
         mailbox.open_calls(calls)
         if steps > session.local_steps:
-            self._trainee.repeat_step(tokens - session.tokens)
+            self._trainee.repeat_step(tokens - session.adapter.tokens)
             self._trainee.end_step()
         else:  # it was waiting for the final model, or leaving
             session.idle(0.0)
-        if (session.local_steps, session.tokens) != (steps, tokens):
-            ours = f"{session.local_steps} and {session.tokens} in the replay"
+        if (session.local_steps, session.adapter.tokens) != (steps, tokens):
+            ours = f"{session.local_steps} and {session.adapter.tokens} in the replay"
             raise self.file.error(number, f"{steps} steps and {tokens} tokens on the tape, {ours}")
         answers = self._captured()
         if sorted(chunks[0].round_id for chunks in answers) != sorted(call.round_id for call in calls):

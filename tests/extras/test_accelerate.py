@@ -49,7 +49,7 @@ def train(address: str, rounds: Lockstep, *, prepared: bool) -> tuple[int, int]:
             if is_step and not session.step(tokens=ACCUMULATED * len(batch)):
                 break
     assert session.finished
-    return session.local_steps, session.tokens
+    return session.local_steps, session.adapter.tokens
 
 
 @pytest.mark.smoke

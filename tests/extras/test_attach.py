@@ -143,7 +143,7 @@ def test_only_steps_that_axolotl_has_derived_from_epochs_are_shared(
     with syncer_run(tmp_path, open_length=True) as run:
         callback = attach(trainer, run.address)
         assert trainer.train().global_step == max_steps
-    assert callback.session.shares_job == shares_job
+    assert callback.session.adapter.shares_job == shares_job
 
 
 def test_a_loader_that_shares_rows_does_not_read_far_ahead(tmp_path: Path) -> None:

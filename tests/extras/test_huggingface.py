@@ -114,7 +114,7 @@ def test_a_trainer_ends_with_the_same_model_as_a_loop_of_one_s_own(
     result = adapted.train()
     assert result.global_step == STEPS + 1, "the run's end ends training"
     assert joined.session.finished
-    counted = (joined.session.local_steps, joined.session.tokens)
+    counted = (joined.session.local_steps, joined.session.adapter.tokens)
     assert counted == (STEPS + 1, (STEPS + 1) * ACCUMULATED * ROWS * LENGTH), "batches that accumulate are one step"
     assert syncer.wait_for(Goodbye)[0].reason == "finished"
 
@@ -239,7 +239,7 @@ def test_samples_are_counted_if_the_inputs_are_not_tokens(broker: str, syncer: M
     rows = [{"x": torch.ones(3), "labels": torch.ones(1)}] * (ACCUMULATED * ROWS + 3)
     joined = DilocoCallback(broker)
     trainer(tmp_path, joined, StopAfter(4), dataset=rows, model=Regression()).train()
-    assert (joined.session.local_steps, joined.session.tokens) == (4, 2 * len(rows))
+    assert (joined.session.local_steps, joined.session.adapter.tokens) == (4, 2 * len(rows))
 
 
 def test_evaluations_are_of_the_global_weights(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
@@ -260,7 +260,7 @@ def test_padding_is_not_counted(broker: str, syncer: ManualSyncer, tmp_path: Pat
     joined = DilocoCallback(broker)
     adapted = trainer(tmp_path, joined, StopAfter(2), dataset=Padded())
     adapted.train()
-    assert joined.session.tokens == 2 * ACCUMULATED * ROWS * (LENGTH - 5)
+    assert joined.session.adapter.tokens == 2 * ACCUMULATED * ROWS * (LENGTH - 5)
 
 
 def test_a_step_that_a_gradient_scaler_skips_is_no_step(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
@@ -277,7 +277,7 @@ def test_a_step_that_a_gradient_scaler_skips_is_no_step(broker: str, syncer: Man
     adapted.train()
     made = skipped.count(False)
     assert 0 < made < 6
-    assert (joined.session.local_steps, joined.session.tokens) == (made, made * ACCUMULATED * ROWS * LENGTH)
+    assert (joined.session.local_steps, joined.session.adapter.tokens) == (made, made * ACCUMULATED * ROWS * LENGTH)
 
 
 def test_training_again_after_an_error_in_an_evaluation_begins_with_the_run_s_weights(

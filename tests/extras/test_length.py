@@ -28,7 +28,7 @@ with decoupled_diloco.join(model, None, job=job, join_timeout_seconds=300) as ru
         time.sleep(0.005)
         if not run.step(tokens=1, batch=torch.tensor(sample)):
             break
-sys.stdout.write(f"result {run.name} {run.may_stop} {run.local_steps} {model.bias.item()}\\n")
+sys.stdout.write(f"result {run.name} {run.adapter.may_stop} {run.local_steps} {model.bias.item()}\\n")
 """
 
 

@@ -108,7 +108,7 @@ def test_a_trainer_ends_with_the_same_model_as_a_loop_of_one_s_own(
     adapted.fit(module, batches())
     assert adapted.global_step == STEPS + 1, "the run's end ends training"
     assert syncer.wait_for(Goodbye)[0].reason == "finished"
-    counted = (before.session.local_steps, before.session.tokens)
+    counted = (before.session.local_steps, before.session.adapter.tokens)
     assert counted == (STEPS + 1, (STEPS + 1) * ACCUMULATED * ROWS * 9), "batches that accumulate are one step"
 
     with running_broker() as address, ManualSyncer(address, syncer.settings) as other:

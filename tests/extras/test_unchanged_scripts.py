@@ -260,7 +260,7 @@ def test_early_stopping_finishes_the_run(run: SyncerRun, library: str) -> None:
     versions = []
 
     def await_merge(script: Script) -> None:
-        versions.append(script.session.versions)
+        versions.append(script.session.adapter.versions)
         if len(versions) > 10 and versions[-1] == versions[10]:
             pace(1.0)
 
@@ -289,7 +289,7 @@ def test_a_second_copy_that_stops_early_gets_the_final_model(
     monkeypatch.setenv("DILOCO_COPY", "2")
     monkeypatch.delenv("DILOCO_MAY_STOP", raising=False)
     script = Script(library, run.address, during_step=lambda script: script.stop_after(5)).train()
-    assert (len(script.rates), script.session.may_stop) == (5, False)
+    assert (len(script.rates), script.session.adapter.may_stop) == (5, False)
     assert script.holds_final_model(run)
 
 

@@ -67,7 +67,7 @@ def test_a_learner_that_runs_out_of_memory_leaves_and_the_run_keeps_its_model(tm
 def test_global_weights_keeps_its_copy_on_the_host(tmp_path: Path) -> None:
     model = nn.Sequential(*(nn.Linear(16, 16, bias=False) for _ in range(3))).cuda()
     with syncer_run(tmp_path) as run, join(model, None, address=run.address) as session:
-        assert {kept.device.type for kept in LocalModel(model, session.plan).keep_parameters()} == {"cpu"}
+        assert {kept.device.type for kept in LocalModel(model, session.adapter.plan).keep_parameters()} == {"cpu"}
         weight = model.get_parameter("0.weight").detach()
         initial = weight.cpu()
         weight.add_(1)

@@ -42,7 +42,7 @@ def test_no_phase_needs_over_two_fragments_more_than_training(
                 for parameter in model.parameters():
                     parameter.add_(0.01)
             session.step(tokens=1)
-            return sum(session.versions)
+            return sum(session.adapter.versions)
 
         gc.collect()  # the models of earlier tests would count toward training
         torch.cuda.synchronize()
@@ -59,7 +59,7 @@ def test_no_phase_needs_over_two_fragments_more_than_training(
         for device, pinned in (evaluation, ending):
             assert device <= training[0] + 2
             assert pinned <= training[1] + 2
-        assert all(session.versions), "every final call was answered"
-        local_model = LocalModel(model, session.plan)
-        for fragment, final in zip(session.plan.fragments, run.store.model.public, strict=True):
+        assert all(session.adapter.versions), "every final call was answered"
+        local_model = LocalModel(model, session.adapter.plan)
+        for fragment, final in zip(session.adapter.plan.fragments, run.store.model.public, strict=True):
             assert torch.equal(local_model.vector(fragment), final)

@@ -29,7 +29,7 @@ def test_a_step_waits_once_and_fragments_stay_off_the_training_stream(tmp_path: 
     with syncer_run(tmp_path, sync_every=18) as run, join(model, optimizer, address=run.address) as session:
 
         def train_until(version: int) -> None:
-            while min(session.versions) < version:
+            while min(session.adapter.versions) < version:
                 optimizer.zero_grad()
                 torch.autograd.backward(loss := model(inputs).square().mean())
                 optimizer.step()

@@ -157,9 +157,9 @@ def three_learners() -> dict[str, Any]:
             for rows in islice(batches(session.data_rank, session.data_world_size), 2):
                 session.step(rows.numel(), step_on(wrapped, optimizer, rows))
             session.finish()
-    found = {"name": session.name, "tokens": session.tokens / session.local_steps, "before": before}
+    found = {"name": session.name, "tokens": session.adapter.tokens / session.local_steps, "before": before}
     if rank >= 4:  # as an orphaned learner does
-        LocalModel(wrapped, session.plan).save(Path(sys.argv[1]) / "saved", {}, group)
+        LocalModel(wrapped, session.adapter.plan).save(Path(sys.argv[1]) / "saved", {}, group)
         found["saved"] = load_file(Path(sys.argv[1]) / "saved")
     return found | {"model": gathered(model)}
 

@@ -29,7 +29,7 @@ TOKENS = torch.randint(0, 32, (400, LENGTH), generator=torch.Generator().manual_
 
 def result(session: Session | None, model: nn.Module) -> dict[str, Any]:
     assert session is not None
-    return {"steps": session.local_steps, "tokens": session.tokens, "model": state_of(model)}
+    return {"steps": session.local_steps, "tokens": session.adapter.tokens, "model": state_of(model)}
 
 
 def with_trainer(folder: str, address: str, rounds: Lockstep | None, group: Any = None) -> dict[str, Any]:

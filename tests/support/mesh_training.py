@@ -139,7 +139,7 @@ def train_model(
                 state = gather(model)
                 if exact:
                     exact.after_step(state)
-        found |= {"steps": session.local_steps, "tokens": session.tokens, "versions": session.versions}
+        found |= {"steps": session.local_steps, "tokens": session.adapter.tokens, "versions": session.adapter.versions}
         found["data"] = (session.data_seed, session.data_rank, session.data_world_size)
         found |= {"model": gather(model), "exact": exact and (exact.captures, exact.adoptions)}
     return found
@@ -379,7 +379,12 @@ def uneven_inputs(short: int) -> dict[str, Any]:
                         gathered.load_state_dict(state_of(model))
                     if step == 0 and rounds:  # a call, a merge and the final model arrive while a rank has no data
                         rounds.before(session)
-            found[f"epoch {epoch}"] = (session.local_steps, session.tokens, session.versions, session.finished)
+            found[f"epoch {epoch}"] = (
+                session.local_steps,
+                session.adapter.tokens,
+                session.adapter.versions,
+                session.finished,
+            )
         if syncer:
             before, after = (LocalModel(m, syncer.plan).vector(syncer.plan.fragments[0]) for m in (Model(), gathered))
             found["exact"] = torch.equal(syncer.merged[0].outer_gradient, before.double() - after.double())
@@ -473,7 +478,7 @@ def restored_state(folder: str) -> list[dict[str, Any]]:
                 session.step(1)
                 save({"session": session}, checkpoint_id=f"{folder}/state")
             moments = [whole(optimizer.state[p]) for p in optimizer.param_groups[0]["params"]]
-            found.append({"moments": moments, "random": torch.rand(4), "steps": session.total_steps})
+            found.append({"moments": moments, "random": torch.rand(4), "steps": session.adapter.total_steps})
             step_on(model, optimizer, next(batches()))
             session.abort()
     return found

@@ -21,7 +21,7 @@ with decoupled_diloco.join(model, None, orphan_timeout_seconds=25) as session:
     while session.step(tokens=10, loss=1.0):
         model[0].weight.data += 0.001
         time.sleep(0.02)
-        if min(session.versions) == 4:
+        if min(session.adapter.versions) == 4:
             print("has merged")
 """
 

@@ -20,7 +20,7 @@ JOIN = ") as session:\n"
 KILLED = """
         is_restarted = os.environ["TORCHELASTIC_RESTART_COUNT"] == "1"
         if is_restarted and session.local_steps == 0:
-            print(f"restarted {session.total_steps} steps")
+            print(f"restarted {session.adapter.total_steps} steps")
         if not is_restarted and session.local_steps == 5:
             SAVE
             if dist.get_rank():

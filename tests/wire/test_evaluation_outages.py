@@ -29,11 +29,11 @@ def run(tmp_path: Path) -> Iterator[SyncerRun]:
 
 def train(session: Session, model: nn.Linear, merges: float = 4) -> None:
     """Train for this many merges, or until the run ends."""
-    target = sum(session.versions) + merges
+    target = sum(session.adapter.versions) + merges
 
     def step() -> bool:
         model.weight.data += 1
-        return not session.step(1) or sum(session.versions) >= target
+        return not session.step(1) or sum(session.adapter.versions) >= target
 
     wait_for(step, "the global model changes")
 

@@ -147,7 +147,7 @@ def test_a_script_that_has_logged_and_then_hangs_cannot_keep_the_syncer_from_exi
 def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk(tmp_path: Path) -> None:
     with logged(tmp_path) as events, syncer_run(tmp_path) as run:
         learner = run.learner("a", merges=0)
-        own = learner.wait_joined().incarnation
+        own = learner.wait_joined().adapter.incarnation
 
         def send(*names: str, step: int = 1, value: float = 1.0, incarnation: int = own) -> None:
             values = tuple((name, step, value) for name in names)

@@ -46,7 +46,7 @@ def test_a_join_outlasts_a_slow_write_of_the_initial_model(tmp_path: Path, monke
         syncer_run(tmp_path, **SMALL) as run,
         join(torch.nn.Linear(4, 4), None, address=run.address, join_timeout_seconds=8) as session,
     ):
-        assert session.versions == (0, 0)
+        assert session.adapter.versions == (0, 0)
 
 
 @contextmanager
@@ -125,7 +125,7 @@ def test_a_trace_shows_capture_and_adoption(tmp_path: Path) -> None:
         join(model, None, address=run.address) as session,
         torch.autograd.profiler.profile() as profile,
     ):
-        wait_for(lambda: session.step(tokens=1) and any(session.versions), "a merge is adopted")
+        wait_for(lambda: session.step(tokens=1) and any(session.adapter.versions), "a merge is adopted")
     assert {"diloco::capture", "diloco::adopt"} <= {event.name for event in profile.function_events}
 
 

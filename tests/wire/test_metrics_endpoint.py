@@ -47,7 +47,10 @@ def test_syncer_and_broker_serve_the_documented_metrics_with_the_run_s_values(
 
         def is_current() -> bool:
             now = samples(port)
-            return "diloco_run_logged acc" in now and now["diloco_learner_trained_tokens_total a"] == session.tokens
+            return (
+                "diloco_run_logged acc" in now
+                and now["diloco_learner_trained_tokens_total a"] == session.adapter.tokens
+            )
 
         wait_for(is_current, "the logged values and all tokens are published")
         found = samples(port)

@@ -51,7 +51,9 @@ def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
     model = new_model()
     with syncer_run(tmp_path / "lost", steps=10**6) as run:
         with join(model, None, address=run.address, name="me", orphan_timeout_seconds=ORPHAN_SECONDS) as session:
-            wait_for(lambda: train(model, session) and min(session.versions) >= 2, "every fragment is merged twice")
+            wait_for(
+                lambda: train(model, session) and min(session.adapter.versions) >= 2, "every fragment is merged twice"
+            )
             run.crash()
             with quick_silence(), pytest.raises(Orphaned) as orphaned:
                 wait_for(lambda: not train(model, session), "the learner is orphaned")

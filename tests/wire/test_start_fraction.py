@@ -58,7 +58,7 @@ def test_the_start_survives_a_restart_and_a_later_checkpoint_is_reported(tmp_pat
         run.stop()
         run.start(open_length=True)
         with joined(run.address, 0.9, name="b", **length) as session:
-            assert session.progress.step == session.settings.start_step == 50
+            assert session.progress.step == session.adapter.settings.start_step == 50
             assert session.progress.start_fraction == (0.5 if length else 0)
             assert session.progress.start_delay == (0.25 if length else 0)
         wait_for(lambda: events("checkpoint_ahead"), "the syncer warns")

@@ -46,7 +46,7 @@ def test_the_length_and_an_early_end_survive_restarts(
     with logged(tmp_path) as events, syncer_run(tmp_path) as run:
         restart(run, folder)
         with join(model, None, address=run.address, run="run", job=Job(steps=60, epochs=3)) as session:
-            assert session.progress.steps == session.settings.steps == 60
+            assert session.progress.steps == session.adapter.settings.steps == 60
             assert numbers_in(events("run_length")[-1]["message"]) == [3, 60], "epochs and steps"
             train(session, model, 20)
             assert not session.stop_run()
@@ -124,14 +124,14 @@ def test_a_dismissed_learner_exits_with_its_work_merged_and_can_join_the_resumed
         restart(run, folder, steps=10**9, sync_every=10**6, fragments=2, overlap=1, adopt="rebase")
         with join(model, None, address=run.address, run="run") as session:
             train(session, model, 5)
-            wait_for(lambda: session.step(1) and any(session.versions), "the only scheduled round is over")
+            wait_for(lambda: session.step(1) and any(session.adapter.versions), "the only scheduled round is over")
             run.syncer.dismiss()
             with pytest.raises(SystemExit, match="9"):
                 train(session, model, 10**9)
-        assert (session.run_stopped, session.finished) == (True, False)
+        assert (session.adapter.run_stopped, session.finished) == (True, False)
         wait_for(lambda: run.has_exited, "the syncer stops by itself")
         summary = RunFolder(folder).summary()
-        assert (summary["state"], summary["tokens_merged"]) == ("stopped", session.tokens)
+        assert (summary["state"], summary["tokens_merged"]) == ("stopped", session.adapter.tokens)
 
         restart(run, folder)
         with join(model, None, address=run.address, run="run") as session:

@@ -260,7 +260,7 @@ def _learn(plan: ChaosBench, name: str, addresses: str, folder: Path, log: Path)
     rows = [parameter.detach()[0] for parameter in model.parameters()]
     with (
         join(model, None, address=addresses, name=name, leave_on_sigterm=True, directory=folder) as session,
-        (folder / f"{name}-{session.incarnation}.steps").open("wb", buffering=0) as steps,
+        (folder / f"{name}-{session.adapter.incarnation}.steps").open("wb", buffering=0) as steps,
     ):
         while not (session.finished or session.preempted):
             time.sleep(plan.step_seconds * random.uniform(0.95, 1.05))

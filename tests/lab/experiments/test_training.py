@@ -81,7 +81,7 @@ def test_a_learner_that_lost_slices_works_on_its_share_on_average() -> None:
     for _ in range(10):
         trainee.begin_step(0.9)
         trainee.end_step()
-    assert trainee.session.tokens == 0.9 * 10 * TASK.tokens_per_step
+    assert trainee.session.adapter.tokens == 0.9 * 10 * TASK.tokens_per_step
     trainee.close()
 
 

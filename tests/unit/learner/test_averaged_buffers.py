@@ -58,12 +58,12 @@ class Normalizing(OwnLearner):
 
     def tokens_in_final_buffers(self) -> int:
         final = mailbox_of(self.session).public[-1]
-        merged = final.part_of((self.session.name, self.session.incarnation))
+        merged = final.part_of((self.session.name, self.session.adapter.incarnation))
         assert merged is not None
         return merged.tokens - self._adopted_at[final.version - 1]
 
     def train(self) -> int:
-        self._adopted_at.setdefault(self.session.versions[-1], self.session.tokens)
+        self._adopted_at.setdefault(self.session.adapter.versions[-1], self.session.adapter.tokens)
         assert (self.model.get_buffer("0.running_var") >= 0).all()
         self.optimizer.zero_grad()
         self.model(self.batch).square().mean().backward()
@@ -72,7 +72,7 @@ class Normalizing(OwnLearner):
 
     def end_step(self) -> bool:
         goes_on = super().end_step()
-        if goes_on and min(self.session.versions) > 1:
+        if goes_on and min(self.session.adapter.versions) > 1:
             own = [buffer.clone() for buffer in self.model.buffers()]
             with self.session.global_weights():
                 check_evaluation(self.model)
@@ -178,7 +178,7 @@ def test_an_averaged_constant_keeps_its_bits_and_changes_to_static_tensors_are_r
         for event in ("buffer_changed", "frozen_changed"):
             assert sorted(each["learner"] for each in events(event)) == ["a", "b", "c"]
     for learner in learners.values():
-        assert min(learner.session.versions) > 1
+        assert min(learner.session.adapter.versions) > 1
         assert torch.equal(learner.model.get_buffer("features"), Drifting.CONSTANT)
 
 

@@ -22,7 +22,7 @@ def rates_from(t: int, state: Path) -> list[float]:
         optimizer.load_state_dict(torch.load(state))
     lone, rates = Lone(model, optimizer, t=t), []
     session = lone.session
-    schedule = LambdaLR(optimizer, lambda _: session.ramp * (1 - session.progress.fraction))
+    schedule = LambdaLR(optimizer, lambda _: session.adapter.ramp * (1 - session.progress.fraction))
     for now in range(t, t + 4):
         lone.mailbox.post_heartbeat(replace(HEARTBEAT, t=now, steps=100), 0.0)
         train(model, optimizer)

@@ -27,7 +27,7 @@ def test_the_script_trains_exactly_as_it_would_without_a_session() -> None:
                 optimizer.step()
                 optimizer.zero_grad()
             if session and not session.step(tokens=1):
-                assert (session.finished, session.local_steps, session.tokens) == (True, 10, 20)
+                assert (session.finished, session.local_steps, session.progress.tokens) == (True, 10, 20)
                 session.close()
                 break
         return model.weight.detach()
@@ -37,7 +37,7 @@ def test_the_script_trains_exactly_as_it_would_without_a_session() -> None:
 
 def test_it_has_the_interface_of_a_session(capsys: pytest.CaptureFixture[str]) -> None:
     with join(nn.Linear(4, 1), None, optional=True) as session:
-        assert {name for name in dir(Session) if not name.startswith("_")} - set(dir(session)) == {"plan"}
+        assert {name for name in dir(Session) if not name.startswith("_")} <= set(dir(session))
         assert sorted(session.sampler(range(7))) == list(range(7))
         assert not session.load_state_dict(session.state_dict())
     assert capsys.readouterr().err.count("training_alone") == 1

@@ -46,7 +46,7 @@ class Regression(OwnLearner):
         goes_on = super().end_step()
         (public,) = mailbox_of(self.session).public
         if self.first_merge is None and public.contributors:
-            merged = public.part_of((self.session.name, self.session.incarnation))
+            merged = public.part_of((self.session.name, self.session.adapter.incarnation))
             assert merged is not None
             self.first_merge = self.stepped.detach().clone(), merged.steps
         return goes_on

@@ -67,7 +67,7 @@ def live(place: Path, steps: int, task: Task = TEXT, model: nn.Module | None = N
 def test_restarts_do_not_change_a_bit_of_the_training(tmp_path: Path, task: Task) -> None:
     undisturbed, restarted = task.model(0), task.model(0)
     live(tmp_path / "a", 6, task, undisturbed)
-    assert [live(tmp_path / "b", 2, task, restarted).session.total_steps for _ in range(3)] == [2, 4, 6]
+    assert [live(tmp_path / "b", 2, task, restarted).session.adapter.total_steps for _ in range(3)] == [2, 4, 6]
     torch.testing.assert_close(restarted.state_dict(), undisturbed.state_dict(), rtol=0, atol=0)
 
 
@@ -89,7 +89,7 @@ def test_an_unusable_state_gives_a_warning_and_a_fresh_start(
     (file,) = tmp_path.rglob("*.safetensors")
     file.write_bytes(damage(file.read_bytes()))
     with logged(tmp_path) as events:
-        assert live(tmp_path, 1, **change).session.total_steps == 1
+        assert live(tmp_path, 1, **change).session.adapter.total_steps == 1
         assert reason in events("state_ignored")[0]["message"]
     assert read_state(file)["batches"]["count"] == 1
 
@@ -100,13 +100,13 @@ def test_a_failed_save_keeps_the_previous_state_and_training_continues(tmp_path:
     with logged(tmp_path) as events:
         resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, limits[1]))
         try:
-            assert live(tmp_path, 2).session.total_steps == 3
+            assert live(tmp_path, 2).session.adapter.total_steps == 3
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-        assert live(Path(os.devnull), 2).session.total_steps == 2
+        assert live(Path(os.devnull), 2).session.adapter.total_steps == 2
         assert len(events("state_not_saved")) == 2
     assert {path.name for path in tmp_path.glob("*/*/*")} == {"lock", "state.safetensors"}
-    assert live(tmp_path, 1).session.total_steps == 2
+    assert live(tmp_path, 1).session.adapter.total_steps == 2
 
 
 def test_replicas_take_the_newest_state_that_no_other_holds(tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ class Loop(Lone):
             inputs = torch.randn(3, device=self.model[0].get_parameter("bias").device)
             self.model[:2](inputs + random.random() + np.random.rand()).square().sum().backward()  # noqa: NPY002
             for optimizer in self.optimizers:
-                optimizer.param_groups[0]["lr"] = 0.1 * self.session.ramp
+                optimizer.param_groups[0]["lr"] = 0.1 * self.session.adapter.ramp
                 optimizer.step()
             self.session.step(1)
         return self

@@ -57,7 +57,9 @@ class Script:
                 self.sizes[name].append(size)
                 rows.clear()
                 excess = (
-                    session.learning_rate(lambda fraction: 1 - fraction) / session.ramp - 1 + session.progress.fraction
+                    session.learning_rate(lambda fraction: 1 - fraction) / session.adapter.ramp
+                    - 1
+                    + session.progress.fraction
                 )
                 self.rate_excess = max(self.rate_excess, excess)
                 if not session.step(size):

@@ -27,7 +27,7 @@ def test_a_lone_learner_takes_exactly_its_steps(steps: int, seconds: float, paus
     learner = run.add("a", Job(steps=steps), lambda me: me.train(seconds, pause=pause, swaps=swaps))
     assert run.finish(learner) == pytest.approx([steps] * 4)
     assert learner.progress == list(range(steps))
-    assert learner.session.progress.step == learner.session.settings.steps == steps
+    assert learner.session.progress.step == learner.session.adapter.settings.steps == steps
     assert not run.rounds.ending.ended_early
     assert run.network.now < 1.1 * steps * (seconds + pause / 10) + 5
 

@@ -22,7 +22,7 @@ def add_learner(run: Run, name: str, length: Job, seconds: float, at: float = 0.
 
     def train(me: Learner) -> None:
         while not me.session.finished:
-            rates[run.network.now] = me.session.learning_rate(lambda done: 1 - done) / me.session.ramp
+            rates[run.network.now] = me.session.learning_rate(lambda done: 1 - done) / me.session.adapter.ramp
             me.spend(seconds)
             me.session.step(4)
 

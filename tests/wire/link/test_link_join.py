@@ -30,7 +30,7 @@ def test_a_joiner_holds_the_global_model_and_the_static_values_before_its_first_
         assert (me.model.wide == 6).all()
         assert (me.model.narrow == 5).all()
         assert (me.model.fixed == 5).all()
-        assert me.session.versions == (1, 0)
+        assert me.session.adapter.versions == (1, 0)
         assert syncer.wait_for(LearnerHeartbeat, name="me")[0].local_steps == 0
 
 
@@ -142,7 +142,7 @@ def test_a_merge_between_the_download_and_the_first_step_is_not_lost(
 
     monkeypatch.setattr(joining, "await_joined", joined_late)
     with (me := trainer(broker)).session:
-        assert me.session.versions == (1, 0)
+        assert me.session.adapter.versions == (1, 0)
         assert (me.model.wide == 6).all()
         assert syncer.wait_for(LearnerHeartbeat, name="me", versions=(1, 0))
 

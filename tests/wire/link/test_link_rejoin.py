@@ -21,7 +21,7 @@ def test_joining_with_the_same_model_closes_its_session(broker: str, syncer: Man
 
 def test_joining_under_the_same_name_closes_its_session(broker: str, syncer: ManualSyncer, me: Trainer) -> None:
     trainer(broker).session.abort()
-    syncer.wait_for(Goodbye, incarnation=me.session.incarnation)
+    syncer.wait_for(Goodbye, incarnation=me.session.adapter.incarnation)
 
 
 def test_sessions_that_share_a_frozen_base_and_the_name_variable_stay_open(

@@ -75,7 +75,7 @@ def test_tokens_must_be_a_count(me: Trainer) -> None:
 def test_a_joiner_without_moments_raises_its_rate_over_its_first_steps(me: Trainer) -> None:
     rates = []
     for _ in range(25):
-        rates.append(me.session.ramp)
+        rates.append(me.session.adapter.ramp)
         me.step(by=0.001)
     assert rates[:2] == [0.05, 0.1]
     assert rates[19:] == [1.0] * 6
@@ -101,7 +101,9 @@ def test_the_answers_of_a_bf16_model_are_measured_from_what_it_holds(broker: str
 def test_a_reset_for_another_incarnation_changes_nothing(syncer: ManualSyncer, me: Trainer) -> None:
     me.step()
     fetches = syncer.all_of(Fetch)
-    syncer.say(Notice(run="r", name="me", incarnation=me.session.incarnation + 1, term=1, kind="reset", message=""))
+    syncer.say(
+        Notice(run="r", name="me", incarnation=me.session.adapter.incarnation + 1, term=1, kind="reset", message="")
+    )
     assert summary(me.answer(syncer)) == (0, 2, 2)
     assert syncer.all_of(Fetch) == fetches
 

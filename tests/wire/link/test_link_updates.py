@@ -22,7 +22,7 @@ def test_an_update_is_adopted_at_the_next_step_boundary_and_not_before(
     assert (me.model.wide == 5).all()
     me.step()
     assert (me.model.wide == 8).all()
-    assert me.session.versions == (1, 0)
+    assert me.session.adapter.versions == (1, 0)
     assert syncer.wait_for(LearnerHeartbeat, name="me", versions=(1, 0)), "the learner reports what it adopted"
 
 

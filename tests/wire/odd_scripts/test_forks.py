@@ -133,7 +133,7 @@ def test_forked_workers_of_a_data_loader_work_beside_a_session(broker: str) -> N
                     move(model, 0.5)
                     assert session.step(tokens=len(batch))
                 assert torch.equal(torch.cat(read), data)
-                assert session.tokens == 8 * epoch
+                assert session.adapter.tokens == 8 * epoch
             assert not syncer.all_of(Goodbye)
 
 

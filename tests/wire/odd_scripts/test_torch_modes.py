@@ -96,7 +96,7 @@ def one_round(syncer: ManualSyncer, session: Session, model: nn.Module, mode: Mo
     with mode(), session.global_weights():
         assert torch.equal(local_model.vector(fragment), adopted)
     assert torch.equal(adopted, cast_through(fragment, syncer.public[0]))
-    assert session.versions == syncer.versions
+    assert session.adapter.versions == syncer.versions
 
 
 def test_no_mode_of_torch_changes_a_bit_of_what_a_session_sends_and_adopts(broker: str, tmp_path: Path) -> None:

@@ -96,7 +96,7 @@ def test_a_silent_learner_s_name_goes_to_its_successor_and_it_is_refused_when_it
     first.wait_joined()
     first.alter = dropping(Message)
     second = run.learner("a", merges=0)
-    incarnation = second.wait_joined().incarnation
+    incarnation = second.wait_joined().adapter.incarnation
     first.alter = unchanged
     assert isinstance(first.wait_failed(), Occupied)
     assert [contributor[:2] for contributor in second.merge().contributors] == [("a", incarnation)]

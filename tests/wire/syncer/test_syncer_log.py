@@ -71,7 +71,7 @@ def test_a_goodbye_after_the_end_survives_a_kill(tmp_path: Path) -> None:
         a = run.learner("a")
         heartbeat = a.wait_finished()
         run.core.end_of_run.wait_for(("slow", 1), math.inf)  # keeps the syncer running
-        tokens = a.wait_joined().tokens + 50  # more than any heartbeat has reported
+        tokens = a.wait_joined().adapter.tokens + 50  # more than any heartbeat has reported
         a.alter = lambda message: replace(message, tokens=tokens) if isinstance(message, Goodbye) else message
         a.leave()
         wait_for(lambda: run.core.wal.durable.members[0][1] == "left", "the goodbye is durable")

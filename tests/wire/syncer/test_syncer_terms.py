@@ -117,7 +117,7 @@ def test_a_syncer_that_comes_back_to_a_finished_run_waits_for_somebody_who_asks_
             late = run.learner("late")
             late.wait_finished()
             assert "--steps" in events("already_finished")[0]["message"]
-        assert late.wait_joined().versions == a.wait_joined().versions
+        assert late.wait_joined().adapter.versions == a.wait_joined().adapter.versions
         late.leave()
         wait_for(lambda: run.has_exited, "the syncer goes")
 

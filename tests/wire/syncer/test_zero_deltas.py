@@ -30,7 +30,7 @@ def test_a_learner_is_reported_once_if_no_fragment_changes(
         syncer_run(tmp_path, redis.url, steps=10**6, sync_every=4) as run,
     ):
         with decoupled_diloco.join(model, optimizer, address=run.address, name="me") as session:
-            while min(session.versions) < 4:
+            while min(session.adapter.versions) < 4:
                 optimizer.zero_grad()
                 (model(torch.randn(4, 8)) - torch.randn(4, 1)).square().mean().backward()
                 optimizer.step()

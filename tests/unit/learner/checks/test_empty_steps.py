@@ -24,7 +24,7 @@ def test_tokens_of_micro_batches_are_booked_with_the_step_that_learns_from_them(
         lone.call(call)
         lone.session.step(tokens=10)
         assert lone.session.local_steps == (call + 1) // 8
-        assert lone.session.tokens == (call + 1) // 8 * 80
+        assert lone.session.adapter.tokens == (call + 1) // 8 * 80
     answers = lone.answers()
     assert [(c.until.steps - c.since.steps, c.until.tokens - c.since.tokens) for c in answers] == [
         (1, 80),
@@ -63,7 +63,7 @@ def test_steps_that_a_gradient_scaler_skips_are_not_counted(
     made = scaled_steps(lone, model, optimizer, lambda n: float("inf") if n % 8 else 1.0, 40)
     lone.session.abort()
     assert made == 5
-    assert (lone.session.local_steps, lone.session.tokens) == (5, 50)
+    assert (lone.session.local_steps, lone.session.adapter.tokens) == (5, 50)
     assert len(lone.answers()) == 5
     said = capsys.readouterr().err
     assert said.count("steps_skipped") == 1
@@ -72,11 +72,11 @@ def test_steps_that_a_gradient_scaler_skips_are_not_counted(
 
 def test_a_run_of_skipped_steps_alone_answers_nothing(lone: Lone, model: Model, optimizer: Optimizer) -> None:
     assert scaled_steps(lone, model, optimizer, lambda _: float("nan"), 20) == 0
-    assert (lone.session.local_steps, lone.session.tokens) == (0, 0)
+    assert (lone.session.local_steps, lone.session.adapter.tokens) == (0, 0)
     assert not lone.answers()
     lone.merge(by=3.0)
     assert lone.session.step(tokens=10)
-    assert lone.session.versions[0] == 2
+    assert lone.session.adapter.versions[0] == 2
 
 
 def test_tokens_of_micro_batches_that_a_scaler_throws_away_are_not_booked(
@@ -87,7 +87,7 @@ def test_tokens_of_micro_batches_that_a_scaler_throws_away_are_not_booked(
     backward(model, float("inf"))
     lone.session.step(tokens=10)
     step(lone, model, optimizer, tokens=1)
-    assert (lone.session.local_steps, lone.session.tokens) == (1, 1)
+    assert (lone.session.local_steps, lone.session.adapter.tokens) == (1, 1)
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_skipped_batches_are_not_counted(lone: Lone, model: Model, optimizer: Op
     two_micro_batches = "backward call backward step call"
     for action in 3 * f"{skip} {skip} {'' if 'clear' in skip else 'zero'} {two_micro_batches}".split():
         actions[action]()
-    assert (lone.session.local_steps, lone.session.tokens) == (3, 60)
+    assert (lone.session.local_steps, lone.session.adapter.tokens) == (3, 60)
 
 
 def test_a_few_skipped_steps_are_not_worth_a_word(

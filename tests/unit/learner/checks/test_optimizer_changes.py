@@ -191,7 +191,7 @@ def test_steps_of_every_kind_of_optimizer_are_counted(make: Callable[[Any], Opti
         backward(model)
         lone.session.step(tokens=10)
     lone.session.abort()
-    assert (lone.session.local_steps, lone.session.tokens) == (3, 50)
+    assert (lone.session.local_steps, lone.session.adapter.tokens) == (3, 50)
 
 
 def test_steps_with_a_closure_and_steps_in_the_backward_pass_are_counted() -> None:
@@ -268,7 +268,7 @@ def test_steps_are_counted_where_the_hooks_of_torch_are_taken_away_in_mid_run(
         lone.merge()
     lone.session.abort()
     assert lone.session.local_steps >= 39
-    assert lone.session.tokens == 400
+    assert lone.session.adapter.tokens == 400
     assert "without_step" not in capsys.readouterr().err
 
 
@@ -284,7 +284,7 @@ def test_an_optimizer_of_another_kind_will_do_and_what_is_none_is_refused() -> N
             model.bias.add_(1)
         lone.session.step(tokens=10)
         assert lone.session.local_steps == 1
-        assert lone.session.ramp < 1
+        assert lone.session.adapter.ramp < 1
         lone.session.abort()
     for wrong in (model, model.parameters(), 3):
         with raises_with(SettingError, "optimizer", "param_groups"):
