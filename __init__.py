@@ -17,9 +17,11 @@ if TYPE_CHECKING:
     from .adapters.attach import attach
     from .learner.data.shards import Shards
     from .learner.observer import Observer
+    from .learner.options import DataOptions, TensorOptions
     from .learner.session import Session, join
 
 __all__ = [
+    "DataOptions",
     "DilocoError",
     "Diverged",
     "Job",
@@ -32,6 +34,7 @@ __all__ = [
     "Session",
     "SettingError",
     "Shards",
+    "TensorOptions",
     "__version__",
     "attach",
     "join",
@@ -43,6 +46,8 @@ _MODULES = {
     "Session": ".learner.session",
     "Shards": ".learner.data.shards",
     "Observer": ".learner.observer",
+    "DataOptions": ".learner.options",
+    "TensorOptions": ".learner.options",
 }
 
 

@@ -45,8 +45,8 @@ def attach(
         share_rows: Whether the learners divide the loader's batches among themselves. Each then starts at
             a different point of an epoch, so pass False for a curriculum, or a sampler that adapts to the loss.
             A curriculum also needs `--steps`, or no learner reaches its end.
-        **options: Keyword arguments for join(), such as `key`, `local`, or `shared_data=False` if each learner has its
-            own data. `job` may be a dict of the fields in which it differs from what the Trainer's arguments imply.
+        **options: Keyword arguments for join(), such as `data`, `tensors` or `key`. `job` may be a dict of the fields
+            in which it differs from what the Trainer's arguments imply.
 
     Returns:
         The Trainer's DilocoCallback, whose `session` is set once training begins, or None if the Trainer trains alone.

@@ -29,7 +29,7 @@ from ..common.errors import DilocoError, MissingLibrary, SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
 from ..common.run.folder import RunFolder
-from ..learner.arguments import launcher_options, overridden
+from ..learner.arguments import check_options, overridden, tensor_options
 from ..learner.data.loaders import (
     can_share_rows,
     count_rows,
@@ -39,7 +39,7 @@ from ..learner.data.loaders import (
     samplers_of,
 )
 from ..learner.mesh.topology import learner_group
-from ..learner.session import Session
+from ..learner.session import Session, join
 from .batches import count_tokens, reseed_process
 from .output_directory import Claim, OutputDirectory
 from .parameters import with_outside_parameters
@@ -97,6 +97,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         share_rows: bool = True,
         **options: Any,
     ) -> None:
+        check_options(join, options)
         self._options = options | {"address": address, "stop_run": stop_run, "share_rows": share_rows}
         self._batches: list[Any] = []
         """Micro-batches of the current step."""
@@ -435,7 +436,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if not checkpoint or own == shared:
             return checkpoint
         newest = get_last_checkpoint(str(own)) if own.is_dir() else None
-        has_local_tensors = bool((self._options | launcher_options()).get("local"))
+        has_local_tensors = bool(tensor_options(self._options.get("tensors")).local)
         if has_local_tensors and (checkpoint is True or Path(checkpoint).resolve().parent == shared.resolve()):
             instead = f"resumes from {newest}" if newest else "has no checkpoint yet, and loads none"
             log.warning(

@@ -27,11 +27,11 @@ from ..common.data.job import Job
 from ..common.errors import MissingLibrary, SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
-from ..learner.arguments import launcher_options, overridden
+from ..learner.arguments import check_options, overridden, tensor_options
 from ..learner.checks.step_counter import PendingTokens
 from ..learner.data.loaders import can_share_rows, can_share_stream, count_rows, reseed_order, reseed_workers
 from ..learner.model.temporary_copy import temporary_copies
-from ..learner.session import Session
+from ..learner.session import Session, join
 from .batches import count_tokens
 from .output_directory import SIDE_DIRECTORY, OutputDirectory, wait_for_lock
 from .parameters import with_outside_parameters
@@ -107,6 +107,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         """The current session, or None outside fit()."""
         self.finished = False
         """Whether the last fit() trained until the end of the run."""
+        check_options(join, options)
         self._options = options | {"address": address, "stop_run": stop_run, "share_rows": share_rows}
         self._global_weights = ExitStack()
         """Holds the session.global_weights() context during validation. Closing it restores the local weights."""
@@ -321,7 +322,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._checkpoint_ends_epoch = batches.get("is_last_batch", False)
         saved_by = checkpoint.get(_COPY_KEY)
         is_of_other_copy = saved_by and copy_number() and saved_by != copy_number()
-        if is_of_other_copy and (self._options | launcher_options()).get("local"):
+        if is_of_other_copy and tensor_options(self._options.get("tensors")).local:
             raise SettingError(
                 f"{trainer.ckpt_path} holds the local tensors of learner-{saved_by}; give each copy its own "
                 "checkpoints, by putting {learner} in the command's output directory"

@@ -20,7 +20,7 @@ from ..common.data.job import Job
 from ..common.errors import RunStopped, SettingError
 from ..common.printable import first_names
 from ..common.process import outcome
-from ..learner.arguments import check_first_training, launcher_options, overridden
+from ..learner.arguments import check_first_training, launcher_options, overridden, tensor_options
 from ..learner.checks.training_checks import sample_of
 from ..learner.data.loaders import is_table
 from ..learner.model.optimizer_groups import Optimizers, as_list
@@ -136,7 +136,8 @@ class Training:
             self.warn("parameters_not_trained", _UNTRAINED.format(first_names(list(untrained.values()))))
         has_merged = any(session.adapter.versions)
         is_continuation = session.adapter.settings.start_step > 0
-        lacks_local_tensors = bool(options.get("local")) and (has_merged or is_continuation) and not resumed_step
+        has_local_tensors = bool(tensor_options(options.get("tensors")).local)
+        lacks_local_tensors = has_local_tensors and (has_merged or is_continuation) and not resumed_step
         if lacks_local_tensors and session.finished:
             session.close()
             raise SettingError("the run has finished, but it does not have this site's local tensors; " + _RESUME_LOCAL)

@@ -23,6 +23,7 @@ import click
 
 from ..common.config import (
     DASHBOARD_PORT,
+    DEPLOYMENT_FIELDS,
     LAB_ONLY,
     SYNCER_ONLY,
     BrokerConfig,
@@ -248,8 +249,6 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
     """
     if command and is_invitation(command[0]):
         raise SettingError("to use an invitation, run `diloco join INVITATION`")
-    if command:
-        reject_options(["join_timeout_seconds"], _BUILT_IN_ONLY)
     return _run_learner(context, command, options)
 
 
@@ -260,11 +259,10 @@ def _run_learner(context: click.Context, command: tuple[str, ...], options: dict
     if command:
         from ..launcher.learner_command import run_learner_command
 
-        target = ("broker", "run", "name", "key")
-        # `diloco join` itself waits for the hub.
-        accepted = (*target, *ScriptOptions.types(), "join_timeout_seconds", "share_model")
+        forwarded = ("broker", "run", "name", "key", *DEPLOYMENT_FIELDS)
+        accepted = (*forwarded, *ScriptOptions.types(), "share_model")
         reject_options([name for name in options if name not in accepted], _BUILT_IN_ONLY)
-        given = {variable(name): str(options[name]) for name in target if options[name]}
+        given = {variable(name): str(options[name]) for name in forwarded if options[name] not in (None, "")}
         is_invited = context.command.name == "join"  # the hub may be someone else's
         share_model = options["share_model"] or not is_invited
         given |= ScriptOptions.of(options).script_environment(options["run"], share_model=share_model)

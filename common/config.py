@@ -160,6 +160,9 @@ FIRST_LEARNER = "learner-1"
 """Name of the first learner that `diloco up` starts. It may end the run, and owns the script's output directory."""
 JOIN_OPTIONS_VARIABLE = "DECOUPLED_DILOCO_JOIN_OPTIONS"
 """The variable in which a launcher passes arguments of join() to a script, as a JSON object."""
+LEARNER_TIMEOUTS = ("join_timeout_seconds", "orphan_timeout_seconds", "notice_seconds")
+DEPLOYMENT_FIELDS = (*LEARNER_TIMEOUTS, "directory", "tape")
+"""The fields of LearnerConfig that a script takes from its launcher or the environment, and not from join()."""
 
 
 def check_name(what: str, name: str) -> str:

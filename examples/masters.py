@@ -8,7 +8,7 @@ from torch.nn.functional import mse_loss
 model = new_model().bfloat16()
 masters = {name: parameter.detach().float() for name, parameter in model.named_parameters()}
 optimizer = torch.optim.AdamW(masters.values(), lr=1e-2)
-with decoupled_diloco.join(model, optimizer, masters=masters) as session:
+with decoupled_diloco.join(model, optimizer, tensors=decoupled_diloco.TensorOptions(masters=masters)) as session:
     for [(x, y)] in session.steps(batches(session.data_seed)):
         loss = mse_loss(model(x.bfloat16()).float(), y)
         loss.backward()

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ..common.config import COPY_VARIABLE, FIRST_LEARNER, RESTART_VARIABLE, flag, variable
+from ..common.config import COPY_VARIABLE, FIRST_LEARNER, LEARNER_TIMEOUTS, RESTART_VARIABLE, flag, variable
 from ..common.net.sockets import Address
 from ..common.process import outcome
 from ..common.process.limits import usable_cores
@@ -126,6 +126,8 @@ def _launch_script(prepared: Prepared, command: Command, name: str, gpus: list[s
     with suppress(OSError):  # on a full disk, only the script's own exit code is available
         outcomes.mkdir(parents=True)
     environment = {
+        # Only the timeouts are inherited, because `diloco up` has its own --dir and --tape.
+        **{each: os.environ[each] for each in map(variable, LEARNER_TIMEOUTS) if each in os.environ},
         variable("broker"): broker_address(prepared),
         variable("run"): prepared.setup.settings.run,
         variable("name"): name,

@@ -20,13 +20,14 @@ class ScriptOptions(Settings):
     """How a launched script joins the run. These options override the script's arguments to join() and attach()."""
 
     private_data: bool = False
-    """Each learner has its own training data, as with shared_data=False. Learners then do not divide the epochs, and
-    are weighted by the sizes of their datasets."""
+    """Each learner has its own training data. Learners then do not divide the epochs, and are weighted by the
+    sizes of their datasets."""
     local: str = ""
     """Comma-separated name patterns of the parameters and buffers that each learner keeps to itself, such as
     'classifier.*,*.running_*'."""
     join_options: str = ""
-    """Other arguments of join() or attach() as a JSON object, such as '{"loss_should_fall": true}'."""
+    """Other arguments of join() or attach(), and the script's timeouts and folders, as a JSON object, such as
+    '{"tensors": {"send_frozen": true}, "notice_seconds": 60}'."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -58,8 +59,11 @@ class ScriptOptions(Settings):
             arguments = None
         if not isinstance(arguments, dict):
             raise SettingError("""--join-options must be a JSON object, such as '{"loss_should_fall": true}'""")
+        for group in ("job", "data", "tensors"):
+            if not isinstance(arguments.get(group, {}), dict):
+                raise SettingError(f'"{group}" in --join-options must be a JSON object of the fields to change')
         if self.private_data:
-            arguments["shared_data"] = False
+            arguments.setdefault("data", {})["private"] = True
         if self.local:
-            arguments["local"] = [pattern.strip() for pattern in self.local.split(",")]
+            arguments.setdefault("tensors", {})["local"] = [pattern.strip() for pattern in self.local.split(",")]
         return arguments

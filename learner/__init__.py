@@ -1,6 +1,6 @@
 """The learner: a training script's session with a run, and its network thread.
 
-public API         session.py, observer.py
+public API         session.py, options.py, observer.py
 for adapters       adapter_interface.py
 joining            arguments.py, open_sessions.py
 each step          step_recorder.py and checks/, then boundaries.py, exchange.py and tape.py

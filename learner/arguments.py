@@ -1,31 +1,80 @@
-"""Resolves the arguments of join() that select the run, and their defaults from the environment."""
+"""Resolves the arguments of join() and the deployment's settings, from the script, the launcher and the environment."""
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import wraps
 from inspect import signature
+from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from ..common.config import DEFAULT_PORT, JOIN_OPTIONS_VARIABLE, variable
+from ..common.config import (
+    DEFAULT_PORT,
+    DEPLOYMENT_FIELDS,
+    JOIN_OPTIONS_VARIABLE,
+    LEARNER_TIMEOUTS,
+    LearnerConfig,
+    variable,
+)
 from ..common.data.job import Job
 from ..common.errors import SettingError
 from ..common.net.auth_keys import Key
 from ..common.net.invitation import Invitation
 from ..common.process import outcome
 from ..common.redaction import KeySource, is_invitation, key_source
+from .options import DataOptions, TensorOptions
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
+_GROUPS: dict[str, Any] = {"job": Job, "data": DataOptions, "tensors": TensorOptions}
+"""The arguments of join() that group several options, and their classes."""
+_FORMER_NAMES = {"shared_data": "private", "data_hash": "hash", "accumulation_steps": "accumulation"}
+"""Former arguments of join(), and the fields that an error message suggests in their place."""
+_own_config: ContextVar[LearnerConfig | None] = ContextVar("own_config", default=None)
+
+
+def _join_options() -> dict[str, Any]:
+    return dict(json.loads(os.environ.get(JOIN_OPTIONS_VARIABLE) or "{}"))
+
 
 def launcher_options() -> dict[str, Any]:
     """Return the arguments of join() and attach() that were given on the launcher's command line."""
-    return dict(json.loads(os.environ.get(JOIN_OPTIONS_VARIABLE) or "{}"))
+    return {name: value for name, value in _join_options().items() if name not in DEPLOYMENT_FIELDS}
+
+
+def deployment_settings() -> dict[str, Any]:
+    """Return the value of each of DEPLOYMENT_FIELDS: from --join-options, else the environment, else its default."""
+    if (config := _own_config.get()) is not None:
+        return {name: getattr(config, name) for name in DEPLOYMENT_FIELDS}
+    options = _join_options()
+    settings = {}
+    for name in DEPLOYMENT_FIELDS:
+        value = options.get(name, _variable(name))
+        parse = float if name in LEARNER_TIMEOUTS else Path
+        try:
+            settings[name] = getattr(LearnerConfig, name) if value is None else parse(value)
+        except (TypeError, ValueError):
+            source = f"{name} in --join-options" if name in options else variable(name)
+            expected = "a number of seconds" if name in LEARNER_TIMEOUTS else "a path"
+            raise SettingError(f"{source} must be {expected}, not {value!r}") from None
+    return settings
+
+
+@contextmanager
+def deployed_as(config: LearnerConfig) -> Iterator[None]:
+    """Take this thread's deployment settings from `config`, in a program that has parsed its own command line."""
+    token = _own_config.set(config)
+    try:
+        yield
+    finally:
+        _own_config.reset(token)
 
 
 def with_launcher_options(function: Callable[P, R]) -> Callable[P, R]:
@@ -36,32 +85,66 @@ def with_launcher_options(function: Callable[P, R]) -> Callable[P, R]:
     def call(*args: Any, **kwargs: Any) -> Any:
         for_attach = ("stop_run", "share_rows")
         options = {name: value for name, value in launcher_options().items() if name not in for_attach}
-        check_options(function, options)
+        keywords = [name for name in kwargs if name not in ("model", "optimizer")]
+        check_options(function, [*keywords, *options])
         return untyped(*args, **overridden(kwargs, options))
 
     return call
 
 
+def group_or_default(name: str, value: R | None) -> R:
+    """Return the argument of join() that holds a group of options. Raise SettingError if it has the wrong type."""
+    kind: type[R] = _GROUPS[name]
+    if value is None:
+        return kind()
+    if not isinstance(value, kind):
+        raise SettingError(f"{name} must be a decoupled_diloco.{kind.__name__}, not a {type(value).__name__}")
+    return value
+
+
 def overridden(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of join() with these changes. A `job` that is a dict changes only the fields in it."""
+    """Return the arguments of join() with these changes. A dict in place of a group changes only the fields in it."""
     changed = {**options, **changes}
-    if isinstance(fields := changes.get("job"), Mapping):
-        check_options(Job, fields, owner="Job")
-        job = options.get("job") or Job()
-        if fields.keys() == {"dataset_size"}:  # that only weights a site, so its length must stay
-            job = replace(job, steps=job.total_steps or None, batch_size=None)
-        changed["job"] = replace(job, **fields)
+    for name, kind in _GROUPS.items():
+        if isinstance(fields := changes.get(name), Mapping):
+            check_options(kind, fields, owner=kind.__name__)
+            group: Any = group_or_default(name, options.get(name))
+            if fields.keys() == {"dataset_size"}:  # that only weights a site, so its job's length must stay
+                group = replace(group, steps=group.total_steps or None, batch_size=None)
+            changed[name] = replace(group, **fields)
     return changed
+
+
+def tensor_options(given: TensorOptions | Mapping[str, Any] | None) -> TensorOptions:
+    """Return a script's `tensors` argument with the launcher's changes, as join() would use it."""
+    options = overridden({}, {"tensors": given})
+    options = overridden(options, {"tensors": launcher_options().get("tensors", {})})
+    tensors: TensorOptions = group_or_default("tensors", options["tensors"])
+    return tensors
 
 
 def check_options(function: Callable[..., Any], names: Iterable[str], owner: str = "join()") -> None:
     """Raise SettingError if any of `names` is not a keyword-only argument of `function`, which is called `owner`."""
-    known = [name for name, each in signature(function).parameters.items() if each.kind is each.KEYWORD_ONLY]
+    known = _keywords(function)
     for name in names:
         if name not in known:
-            similar = get_close_matches(name, known, n=1)
-            advice = f"did you mean {similar[0]}?" if similar else f"it takes {', '.join(known)}"
-            raise SettingError(f"{owner} has no option {name!r}; {advice}")
+            raise SettingError(f"{owner} has no option {name!r}; {_advice(name, known)}")
+
+
+def _keywords(function: Callable[..., Any]) -> list[str]:
+    return [name for name, each in signature(function).parameters.items() if each.kind is each.KEYWORD_ONLY]
+
+
+def _advice(name: str, known: Sequence[str]) -> str:
+    """Return what to use in place of the unknown option `name`."""
+    if name in DEPLOYMENT_FIELDS:
+        return f"""set {variable(name)}, or launch the script with --join-options '{{"{name}": ...}}'"""
+    field = _FORMER_NAMES.get(name, name)
+    for group, kind in _GROUPS.items():
+        if field in _keywords(kind):
+            return f'pass {group}={kind.__name__}({field}=...), or {{"{group}": {{"{field}": ...}}}} in --join-options'
+    similar = get_close_matches(name, known, n=1)
+    return f"did you mean {similar[0]}?" if similar else f"it takes {', '.join(known)}"
 
 
 def check_first_training(address: str | Sequence[str] | None) -> None:

@@ -13,13 +13,14 @@ from ..common.errors import DilocoError
 from ..common.net.messages import SyncerHeartbeat
 from ..common.redaction import KeySource
 from ..common.tensors.fragments import Plan, Provenance
-from .arguments import address_and_key, launcher_options
+from .arguments import address_and_key, deployment_settings, tensor_options
 from .checks.owner import Owner
 from .model.base import with_base
-from .model.layout import Merge, inventory
+from .model.layout import inventory
 from .model.local_model import LocalModel, outside_inference_mode
-from .model.local_tensors import Patterns, local_patterns
+from .model.local_tensors import local_patterns
 from .net.connect import connect
+from .options import TensorOptions
 from .state.timing import Progress
 
 CLOSE_SECONDS = 3.0
@@ -37,15 +38,13 @@ class Observer:
         run: The run's name, as in `join`.
         name: The observer's name, as in `join`.
         key: The path or text of a key file with the observer or learner role, if the broker requires one.
-        merge: The value that the run's learners pass to `join`.
-        local: The value that the run's learners pass to `join`. These tensors of `model` are left unchanged.
-        send_frozen: The value that the run's learners pass to `join`.
-        join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
+        tensors: The options that the run's learners pass to `join`. The `local` tensors of `model` are left unchanged,
+            and `masters` is ignored.
 
     Raises:
         SettingError: An argument or the model is invalid.
         Refused: The syncer or the broker rejected this observer.
-        PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
+        PeerLost: The broker or the syncer did not respond within the join timeout (DILOCO_JOIN_TIMEOUT_SECONDS).
         LimitReached: The process has reached its limit on sockets or threads.
 
     Examples:
@@ -64,21 +63,19 @@ class Observer:
         run: str = "",
         name: str | None = None,
         key: KeySource | str | None = None,
-        merge: Merge = None,
-        local: Patterns | None = None,
-        send_frozen: bool = False,
-        join_timeout_seconds: float = 60.0,
+        tensors: TensorOptions | None = None,
     ) -> None:
-        patterns = local_patterns(launcher_options().get("local", local))
+        tensors = tensor_options(tensors)
+        patterns = local_patterns(tensors.local)
         address, key = address_and_key(address, key)
         self._link, joined = connect(
-            with_base(model, inventory(model, merge=merge, local=patterns), send_frozen=send_frozen),
+            with_base(model, inventory(model, merge=tensors.merge, local=patterns), send_frozen=tensors.send_frozen),
             address,
             run=run,
             name=name,
             key=key,
             provenance=Provenance(local=", ".join(patterns)),
-            join_timeout_seconds=join_timeout_seconds,
+            join_timeout_seconds=deployment_settings()["join_timeout_seconds"],
         )
         self._mailbox = self._link.mailbox
         self.plan: Plan = joined.plan

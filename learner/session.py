@@ -26,7 +26,6 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from pathlib import Path
 from statistics import fmean
 from traceback import walk_tb
 from typing import Any, TypeVar, cast
@@ -44,10 +43,17 @@ from ..common.process import outcome
 from ..common.redaction import KeySource
 from ..common.run.folder import Setup
 from ..common.tensors.device import HostThrottle
-from ..common.tensors.fragments import MergeKind
 from ..common.units import size
 from .adapter_interface import AdapterInterface
-from .arguments import check_first_training, names_a_run, resolve_target, with_launcher_options
+from .arguments import (
+    Target,
+    check_first_training,
+    deployment_settings,
+    group_or_default,
+    names_a_run,
+    resolve_target,
+    with_launcher_options,
+)
 from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
 from .checks.job_checks import JobCheck, announce_length
@@ -68,11 +74,13 @@ from .mesh.uneven_inputs import leave_join_blocks, on_inputs_exhausted
 from .model.base import describe_labels, provenance_of, with_base
 from .model.layout import inventory
 from .model.local_model import LocalModel, outside_inference_mode
-from .model.local_tensors import Patterns, local_patterns
+from .model.local_tensors import local_patterns
 from .model.optimizer_groups import Optimizers, as_list
+from .model.tensors import TensorEntry
 from .net.connect import connect
 from .net.link import SessionLink
 from .open_sessions import open_sessions
+from .options import DataOptions, TensorOptions
 from .protocol.heartbeat import HURRY_SECONDS
 from .sigterm import SigtermHandler, includes_signal_handler
 from .solo import SoloSession
@@ -117,26 +125,17 @@ def join(
     optimizer: Optimizers,
     *,
     job: Job | None = None,
-    address: str | Sequence[str] | None = None,
-    name: str | None = None,
-    run: str = "",
-    optional: bool = False,
-    local: Patterns | None = None,
-    masters: Mapping[str, Tensor] | None = None,
-    merge: Mapping[str, MergeKind] | None = None,
-    send_frozen: bool = False,
-    share_model: bool = True,
-    shared_data: bool = True,
-    data_hash: str = "",
+    data: DataOptions | None = None,
+    tensors: TensorOptions | None = None,
     loss_should_fall: bool | None = None,
-    key: KeySource | str | None = None,
-    join_timeout_seconds: float = 60.0,
-    orphan_timeout_seconds: float = 600.0,
+    optional: bool = False,
     leave_on_sigterm: bool = False,
-    notice_seconds: float = 25.0,
-    directory: Path | str | None = None,
-    tape: Path | str | None = None,
     process_group: torch.distributed.ProcessGroup | None = None,
+    address: str | Sequence[str] | None = None,
+    run: str = "",
+    name: str | None = None,
+    key: KeySource | str | None = None,
+    share_model: bool = True,
 ) -> Session:
     """Join a run and load its global weights into `model`.
 
@@ -148,6 +147,8 @@ def join(
     An open session of this thread with the same model or name is closed first. In a notebook, a session is also closed
     if the cell that joined fails, is interrupted, or joins again (see docs/train/running.md).
 
+    Timeouts and folders come from the launcher's command line or the environment (see docs/train/running.md).
+
     Args:
         model: The module to train, with at most 100,000 tensors.
         optimizer: The optimizer, or a sequence of optimizers. Their groups must contain exactly the trainable
@@ -155,49 +156,29 @@ def join(
             to step() counts as a step.
         job: What the script does when it runs alone: its length, batch, accumulation and starting point. A run without
             --steps takes the job of its first learner, and its learners share it (see docs/train/run-length.md).
-        address: The broker's address, tcp://HOST:PORT, or an invitation, which also supplies the key. Defaults to
-            DILOCO_BROKER, which `diloco up -- COMMAND` sets, or else to DILOCO_INVITATION.
-            With several addresses (a list or a comma-separated string), the learner uses the leading syncer's broker.
-        name: The learner's name, [a-z0-9-]. Defaults to DILOCO_NAME, or else to the key's name, the host name and
-            four random characters.
-        run: The run's name. Defaults to DILOCO_RUN, the key's run, or else the only run on the broker.
-        optional: If True and no broker is named, the script trains alone. The returned session then only counts steps,
-            up to the script's length. A broker that is named but unreachable is still an error.
-        local: Name patterns of the parameters and buffers that stay at this site, such as `["classifier.*",
-            "*.running_*"]`. They are never sent or overwritten, and their shapes may differ between learners. Only the
-            script's own checkpoints contain them (see docs/train/sites.md). Must be the same on all learners.
-        masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
-        merge: Maps a parameter name to its merge method, in place of the one that is inferred from the model: "mean",
-            "rda", "hidden", "experts" or "lora" (see docs/method/merge.md). Map a buffer's name to "mean" to average
-            a buffer that the run would treat as a constant. Must be the same on all learners.
-        send_frozen: By default, each learner loads the large frozen parameters (the base model) itself, and the run
-            only compares their hashes. If True, the first learner sends them to the run, which forwards them and
-            includes them in its model file. Must be the same on all learners.
-        share_model: A new run gets its initial weights from its first learner. If False, this learner never uploads
-            them, and waits until another learner has.
-        shared_data: Whether all learners draw from one dataset. If True, they share the job, and deltas are
-            weighted by their tokens. If False, they are weighted by the job's `dataset_size`, or equally without one,
-            and the starting learner with the largest dataset sets the run's length.
-        data_hash: SHA-256 of the dataset, if the run checks it. If the job has a `dataset_size`, learners of different
-            hashes are weighted like private sites, and do not share it.
+        data: Declares that this learner's data is private, or identifies it. By default, all learners share a dataset.
+        tensors: Selects local tensors, master weights and merge methods. By default, all trained tensors are merged.
         loss_should_fall: Whether a lower training loss means a better model, as with cross-entropy, but not with policy
             gradients or GANs. If True, the run warns when the loss passed to step() rises or stays flat, and excludes a
             learner whose loss is far above its peers'. By default, it becomes True if the first `eval_loss` given to
             Session.log() is within a factor of 2 of the training loss. The run's first learner decides.
-        key: A key file's path or text, if the broker requires a key (see `diloco keys new`). Defaults to DILOCO_KEY.
-        join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
-        orphan_timeout_seconds: Seconds to train without a syncer heartbeat before step() raises Orphaned.
+        optional: If True and no broker is named, the script trains alone. The returned session then only counts steps,
+            up to the script's length. A broker that is named but unreachable is still an error.
         leave_on_sigterm: If True, SIGTERM makes the next step() return False, so that the loop ends and close()
             uploads the unmerged work. A handler that is already installed is still called. A second SIGTERM exits
             immediately, unless it arrives within 2 s of the first. Requires the main thread. If False, a script under
             `diloco up` or `diloco learner` that has no handler uploads its work too, and step() raises SystemExit(143).
             Session.steps() needs no option.
-        notice_seconds: Seconds that close() may spend uploading unmerged work. With `leave_on_sigterm`, the time is
-            measured from the signal. `diloco up` and Compose kill a stopping learner 5 s after that, but not before
-            30 s, so include the time that your script needs to save.
-        directory: Where step() saves the global model before raising Orphaned. Defaults to the working directory.
-        tape: Directory for this learner's event tape (see docs/method/lab.md). By default, no tape is written.
         process_group: The ranks that form this learner. Defaults to all ranks of torch.distributed.
+        address: The broker's address, tcp://HOST:PORT, or an invitation, which also supplies the key. Defaults to
+            DILOCO_BROKER, which `diloco up -- COMMAND` sets, or else to DILOCO_INVITATION.
+            With several addresses (a list or a comma-separated string), the learner uses the leading syncer's broker.
+        run: The run's name. Defaults to DILOCO_RUN, the key's run, or else the only run on the broker.
+        name: The learner's name, [a-z0-9-]. Defaults to DILOCO_NAME, or else to the key's name, the host name and
+            four random characters.
+        key: A key file's path or text, if the broker requires a key (see `diloco keys new`). Defaults to DILOCO_KEY.
+        share_model: A new run gets its initial weights from its first learner. If False, this learner never uploads
+            them, and waits until another learner has.
 
     Returns:
         The session. Use it as a context manager, or call its close() method.
@@ -205,7 +186,7 @@ def join(
     Raises:
         SettingError: An argument or the model is invalid.
         Refused: The syncer or the broker rejected this learner, or the syncer has a different protocol version.
-        PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
+        PeerLost: The broker or the syncer did not respond within the join timeout.
         RunStopped: The run's `diloco up` was stopped with Ctrl-C before this learner had joined.
         LimitReached: The process has reached its limit on sockets or threads.
 
@@ -221,78 +202,105 @@ def join(
         ```
     """
     group = learner_group(process_group)
-    job = Job() if job is None else job
-    if not isinstance(job, Job):
-        raise SettingError(f"job must be a decoupled_diloco.Job, such as Job(steps=1000), not {job!r}")
+    job = group_or_default("job", job)
+    data = group_or_default("data", data)
+    tensors = group_or_default("tensors", tensors)
     if optional and not names_a_run(address):
         return cast("Session", SoloSession(optimizer, job, data_split(model, group), group))
-    mesh = None if group is None else Mesh(group, join_timeout_seconds)
+    deployment = deployment_settings()
+    mesh = None if group is None else Mesh(group, deployment["join_timeout_seconds"])
+
+    # 1. Check the arguments and the model. In a mesh, all ranks raise the same error.
     try:
-        target = resolve_target(address, run, name, key)
-        if open_sessions.has_automatic_trainer:  # it may have used up the run that the script meant for this loop
-            check_first_training(address)
-        if process_group is not None and name is None and target.name is not None:
-            target = target._replace(name=name_in_job(target.name, process_group))
+        target = _learner_target(address, run, name, key, process_group)
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
-        patterns = local_patterns(local)
-        all_entries = inventory(model, optimizer, masters, merge, patterns)
-        entries = with_base(model, all_entries, send_frozen=send_frozen)
+        patterns = local_patterns(tensors.local)
+        all_entries = inventory(model, optimizer, tensors.masters, tensors.merge, patterns)
+        entries = with_base(model, all_entries, send_frozen=tensors.send_frozen)
         split = data_split(model, group)
     except DilocoError as error:
         raise error if mesh is None else mesh.refuse(error) from None
+
+    # 2. Connect, and wait for the global weights.
     has_fixed_name = target.name is not None
-    address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
+    target = open_sessions.make_room(model, target, is_named=name is not None)
     loaded = LoadedWeights(model, entries, in_mesh=mesh is not None)
     provenance = provenance_of(model, loaded.id)
     provenance = replace(provenance, start_fraction=float(job.start_fraction), start_delay=float(job.start_delay))
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
-        address,
-        run=run,
-        name=name,
-        key=key,
-        initial_model=lambda plan: LocalModel(model, plan, masters),
+        target.address,
+        run=target.run,
+        name=target.name,
+        key=target.key,
+        initial_model=lambda plan: LocalModel(model, plan, tensors.masters),
         provenance=replace(provenance, local=", ".join(patterns), labels=describe_labels(model, all_entries)),
-        data_hash=data_hash,
-        script=Script(job, bool(shared_data), None if loss_should_fall is None else bool(loss_should_fall)),
+        data_hash=data.hash,
+        script=Script(job, not data.private, None if loss_should_fall is None else bool(loss_should_fall)),
         share_model=share_model,
-        join_timeout_seconds=join_timeout_seconds,
-        orphan_timeout_seconds=orphan_timeout_seconds,
-        notice_seconds=notice_seconds,
-        directory=None if directory is None else Path(directory),
-        tape=None if tape is None else Path(tape),
+        **deployment,
     )
+
+    # 3. Start the session, which loads them into the model.
     lockstep = Lockstep(link.mailbox) if mesh is None else mesh.lockstep(link, joined, split)
     sigterm = SigtermHandler()
-    try:
-        local_model = LocalModel(model, joined.plan, masters)
+    with _leaving_on_error(link, lockstep):
+        local_model = LocalModel(model, joined.plan, tensors.masters)
         session = Session(link, joined, local_model, optimizer, lockstep=lockstep, sigterm=sigterm)
+    session.adapter.feed.has_fixed_name = has_fixed_name
+    open_sessions.add(session, session._abandon, model, target)  # noqa: SLF001
+    if mesh is None or mesh.rank == 0:
+        _report_weights(session, joined, loaded, all_entries)
+    if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
+        announce_length(link.me, link.mailbox.heartbeat, joined.settings, session.adapter.warnings)
+    if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
+        sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
+    return session
+
+
+def _learner_target(
+    address: str | Sequence[str] | None,
+    run: str,
+    name: str | None,
+    key: KeySource | str | None,
+    process_group: torch.distributed.ProcessGroup | None,
+) -> Target:
+    """Return the run to join and the name to join it with. Each process group of a job gets its own name."""
+    target = resolve_target(address, run, name, key)
+    if open_sessions.has_automatic_trainer:  # it may have used up the run that the script meant for this loop
+        check_first_training(address)
+    if process_group is not None and name is None and target.name is not None:
+        return target._replace(name=name_in_job(target.name, process_group))
+    return target
+
+
+@contextmanager
+def _leaving_on_error(link: SessionLink, lockstep: Lockstep) -> Iterator[None]:
+    """If the block fails, leave the run, and raise the error that all ranks agree on."""
+    try:
+        yield
     except BaseException as error:
         common = lockstep.share_error(error) if isinstance(error, DilocoError) else None
         link.leave("failed", HURRY_SECONDS)
         if common is not None:
             raise common from error.__cause__
         raise
-    session.adapter.feed.has_fixed_name = has_fixed_name
-    open_sessions.add(session, session._abandon, model, target)  # noqa: SLF001
+
+
+def _report_weights(session: Session, joined: Joined, loaded: LoadedWeights, entries: Sequence[TensorEntry]) -> None:
+    """Warn if joining has overwritten trained weights, and name the tensors that the run does not store."""
+    has_merged = any(session.adapter.versions)
     # No warning for a late joiner that loaded the run's initial checkpoint: it loses nothing.
-    is_superseded = any(session.adapter.versions) and loaded.id == joined.weights_id
-    is_first_rank = mesh is None or mesh.rank == 0
-    warnings = session.adapter.warnings
-    if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
-        is_in_mid_job = any(session.adapter.versions) or session.adapter.settings.start_step > 0
+    is_superseded = has_merged and loaded.id == joined.weights_id
+    if not is_superseded and (first := loaded.first_replaced()):
+        is_in_mid_job = has_merged or joined.settings.start_step > 0
         if is_in_mid_job:  # most likely a learner that resumes, which does not concern the summary
             log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
         else:
-            warnings.warn("weights_replaced", _DISCARDED, first=first)
-    if is_first_rank and (kept := [entry.name for entry in all_entries if entry.is_local]):
+            session.adapter.warnings.warn("weights_replaced", _DISCARDED, first=first)
+    if kept := [entry.name for entry in entries if entry.is_local]:
         log.info("local_tensors", learner=session.name, message=_LOCAL.format(first_names(kept)))
-    if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
-        announce_length(link.me, link.mailbox.heartbeat, session.adapter.settings, warnings)
-    if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
-        sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
-    return session
 
 
 class Session:
@@ -532,7 +540,7 @@ class Session:
 
         Log the validation loss as `eval_loss` or `val_loss`, inside global_weights() or right after it. The syncer then
         keeps the weights with the lowest value, for `diloco export --best`. Values are repeated until the syncer
-        confirms them. If it is down, close() waits up to `notice_seconds` to deliver an evaluation loss.
+        confirms them. If it is down, close() waits up to `--notice-seconds` to deliver an evaluation loss.
 
         The syncer of a finished run waits for the learners to close their sessions, so an evaluation of the final model
         is recorded too. It waits up to ten minutes if the script has logged before, and otherwise 30 s.
@@ -857,8 +865,8 @@ class Session:
     def close(self) -> None:
         """Leave the run. Call it at the end, or use the session as a context manager.
 
-        If the run has not finished, this method uploads the unmerged work for up to `notice_seconds`, so call it before
-        you load other weights into the model. It returns within a few seconds if the broker or the syncer is
+        If the run has not finished, this method uploads the unmerged work for up to `--notice-seconds`, so call it
+        before you load other weights into the model. It returns within a few seconds if the broker or the syncer is
         unreachable. It has no effect on a closed session or in a forked process.
         """
         self._leave("left")

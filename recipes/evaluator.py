@@ -31,6 +31,7 @@ from ..common.run.metrics import perplexity
 from ..common.run.tensorboard import EventWriter, is_installed
 from ..common.tensors.device import select_device
 from ..common.tensors.fragmentation import balanced_plan
+from ..learner.arguments import deployed_as
 from ..learner.model.local_model import LocalModel
 from ..learner.net.discovery import discover
 from ..learner.observer import Observer
@@ -73,14 +74,9 @@ def main(
         model = task.model_on(settings.seed, select_device(local.eval_device or "auto", "--eval-device"))
         evaluator = Evaluator(config.directory or Path(), task, model, settings.seed, start_step=settings.start_step)
         evaluator.write_data_facts()
-        with Observer(
-            config.broker,
-            model,
-            run=heartbeat.run,
-            name=config.name,
-            key=config.key,
-            join_timeout_seconds=config.join_timeout_seconds,
-        ) as observer:
+        with deployed_as(config):
+            observer = Observer(config.broker, model, run=heartbeat.run, name=config.name, key=config.key)
+        with observer:
             outcome.record_join()
             follow(observer, evaluator, eval_every_seconds)
         on_finished(sum(each.nbytes for each in model.parameters()))

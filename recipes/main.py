@@ -24,7 +24,9 @@ from ..common.process.signals import stop_exit_code
 from ..common.process.stdio import echo, make_stdout_expendable
 from ..common.run.folder import display_path
 from ..common.tensors.device import select_device
+from ..learner.arguments import deployed_as
 from ..learner.net.discovery import discover
+from ..learner.options import DataOptions
 from ..learner.session import Session, join
 from .catalogue import task_of
 from .options import NO_OPTIONS, LocalOptions
@@ -99,24 +101,20 @@ def main(
             saved.open(directory, f"{heartbeat.run}.{owner}", work, settings.seed)
         # This includes LoRA, because the small frozen tensors are uploaded with the adapter.
         has_own_weights = bool(local.model)
-        session = join(
-            model,
-            optimizers,
-            address=config.broker,
-            name=config.name,
-            run=heartbeat.run,
-            job=declared_job(settings, work, examples),
-            data_hash=work.data.sha256,
-            loss_should_fall=True,
-            share_model=config.share_model or not has_own_weights,
-            key=config.key,
-            join_timeout_seconds=config.join_timeout_seconds,
-            orphan_timeout_seconds=config.orphan_timeout_seconds,
-            leave_on_sigterm=True,
-            notice_seconds=config.notice_seconds,
-            directory=config.directory,
-            tape=config.tape,
-        )
+        with deployed_as(config):
+            session = join(
+                model,
+                optimizers,
+                address=config.broker,
+                name=config.name,
+                run=heartbeat.run,
+                job=declared_job(settings, work, examples),
+                data=DataOptions(hash=work.data.sha256),
+                loss_should_fall=True,
+                share_model=config.share_model or not has_own_weights,
+                key=config.key,
+                leave_on_sigterm=True,
+            )
         stop_flag.interrupts = False
     except KeyboardInterrupt:
         log.info("left_before_joining", learner=config.name)

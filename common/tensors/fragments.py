@@ -377,16 +377,16 @@ def _hint(mine: TensorSpec, theirs: TensorSpec) -> str:
     """Return advice about a mismatch between the run's tensor and the joining learner's."""
     if mine.describe() == theirs.describe():
         if mine.merge != theirs.merge:
-            return f" (merged as {theirs.merge!r} instead of {mine.merge!r}; pass the same merge= to every join())"
+            return f" (merged as {theirs.merge!r} instead of {mine.merge!r}; use the same TensorOptions everywhere)"
         return " (tied differently)"
     if mine.name != theirs.name:
         return " (all learners need the same names in the same order)"
     if {mine.kind, theirs.kind} == {"buffer", "averaged"}:
-        return " (pass the same merge= to every join(), and check that the buffer is finite on all learners)"
+        return " (on all learners, pass the same TensorOptions(merge=...) and check that the buffer is finite)"
     if {mine.kind, theirs.kind} in ({"trainable", "frozen"}, {"trainable", "base"}):
         return " (freeze the same parameters in all learners)"
     if _differ_in_sending(mine, theirs):
-        return f" (all learners must pass send_frozen={mine.kind != 'base'} to join(), as the first one did)"
+        return f" (all learners must pass TensorOptions(send_frozen={mine.kind != 'base'}), as the first one did)"
     is_lora = "lora_A" in mine.name or "lora_embedding_A" in mine.name
     if is_lora and mine.shape and theirs.shape and mine.shape[0] != theirs.shape[0]:
         return f" (the LoRA rank must be {mine.shape[0]}, not {theirs.shape[0]})"
@@ -395,7 +395,7 @@ def _hint(mine: TensorSpec, theirs: TensorSpec) -> str:
     if replace(theirs, dtype=mine.dtype) != mine:
         return ""
     if mine.dtype == "float32" and mine.kind == "trainable":
-        return " (load the model in float32 and train under autocast, or pass float32 copies to join(masters=...))"
+        return " (load the model in float32 and use autocast, or pass float32 copies as TensorOptions(masters=...))"
     return f" (convert the model with .to(torch.{mine.dtype}) before you create its optimizer)"
 
 

@@ -107,7 +107,7 @@ def _compare_jobs(warnings: ModelWarnings, me: Identity, shared: SharedJob, *, i
         message = (
             f"this learner's dataset has {job.dataset_size} rows, but the run's has {shared.dataset_size}, so this "
             "learner's steps are merged but do not shorten the run; give all learners the same data, use --steps, or "
-            "pass --private-data (shared_data=False) to all of them"
+            "pass --private-data or DataOptions(private=True) to all of them"
         )
         warnings.warn("dataset_size_differs", message)
     elif not shared.has_epochs:

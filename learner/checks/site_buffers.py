@@ -32,7 +32,7 @@ SHIFTED_MERGES = 3
 _DIFFER = (
     "buffers differ widely between this site and the others ({names}), but the run gives all sites the same values, "
     "which may fit none of them. If they describe each site's own data, start a new run in which all learners pass "
-    "local={patterns} to join() or attach(), or with --local '{option}'"
+    "tensors=TensorOptions(local={patterns}) to join() or attach(), or with --local '{option}'"
 )
 
 

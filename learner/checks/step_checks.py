@@ -190,9 +190,9 @@ _FROZEN_CHANGED = (
 _BUFFER_CHANGED = (
     "buffers that the run treats as constants changed after join() ({}), so other learners and the model file "
     "do not get the new values. To average a floating-point buffer, start a new run with "
-    "merge={{'NAME': 'mean'}} in join() or --join-options; otherwise, save the model in your script"
+    "tensors=TensorOptions(merge={{'NAME': 'mean'}}) in join() or attach(); otherwise, save the model in your script"
 )
-_NOT_KEPT = "{}: the model did not keep the values it adopted: {}; pass those f32 tensors by name to join(masters=...)"
+_NOT_KEPT = "{}: the model did not keep the values it adopted: {}; pass those f32 tensors as TensorOptions(masters=...)"
 _UNDONE = "one step later the old values were back, so the optimizer updates its own copies of the weights"
 _OVER = "the run has finished, so each further step is undone; exit the loop when session.step() returns False"
 _COPY = (

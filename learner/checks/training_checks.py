@@ -235,7 +235,7 @@ class LowPrecisionCheck:
             f"{len(still)} of {self._total} 16-bit parameters, starting with {first.name} ({dtype}), have not changed "
             f"in {self.STEPS} steps despite non-zero gradients: the updates are below the resolution of {dtype}; load "
             "the model in float32 and train it under autocast (bf16=True in a Trainer), or let the optimizer update "
-            "float32 copies and pass them to join(masters=...)"
+            "float32 copies and pass them to join() as TensorOptions(masters=...)"
         )
 
 

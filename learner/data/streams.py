@@ -33,7 +33,7 @@ validation rows that skip() holds out would be trained on, and a mixture would e
 _SAME_SHARDS = (
     "give all learners the same shards in the same order, as with sorted(files), and seed any shuffling with the "
     "shard's index. If each site has its own data, pass --private-data to all. To switch the run to another corpus, "
-    "pass join() a new data_hash"
+    "pass join() a new DataOptions(hash=...)"
 )
 
 

@@ -81,7 +81,7 @@ class LocalModel:
         self._entries = {entry.name: entry for entry in self.all_entries}
         averaged = {spec.name for spec in plan.layout.averaged}
         shared = {spec.name for spec in plan.layout.tensors}
-        for entry in self.all_entries:  # the plan also reflects join(merge=..., local=...) and quantized layers
+        for entry in self.all_entries:  # the plan also reflects the TensorOptions and quantized layers
             entry.is_local = entry.name not in shared
             if entry.kind in ("buffer", "averaged"):
                 entry.kind = "averaged" if entry.name in averaged else "buffer"

@@ -17,7 +17,7 @@ Patterns = str | Iterable[str]
 
 
 def local_patterns(local: Patterns | None) -> list[str]:
-    """Return the `local` argument of join() as a sorted list. Raises SettingError."""
+    """Return `TensorOptions.local` as a sorted list. Raises SettingError."""
     given = [] if local is None else [local] if isinstance(local, str) or not isinstance(local, Iterable) else [*local]
     if not all(isinstance(each, str) and each.isprintable() for each in given):
         raise SettingError("local must be a list of name patterns, such as ['classifier.*', '*.running_*']")

@@ -86,7 +86,7 @@ class TrainedTensors:
                     return (
                         f"{where} holds {what}, which is not part of the model that joined, so it would be neither "
                         "merged nor saved. Join with a module that also contains it (such as an nn.ModuleList of "
-                        "both), and name it in local= if each learner should keep its own"
+                        "both), and name it in TensorOptions(local=...) if each learner should keep its own"
                     )
                 if entry.master is not None:
                     return f"{where} holds {entry.name} itself, but the parameter has a master; pass only the master"

@@ -255,7 +255,7 @@ class Departure:
         elif heartbeat.state == "stopping":
             why = "the syncer is stopping; stop the learners first"
         elif now >= work.deadline:
-            why = "the notice period ended; raise --notice-seconds, or notice_seconds= of join() or the callback"
+            why = "the notice period ended; raise --notice-seconds or DILOCO_NOTICE_SECONDS"
         elif not self._contact.is_live(now):
             why = "the syncer is silent"
         if why and last.missing:

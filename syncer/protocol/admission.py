@@ -247,8 +247,8 @@ def model_difference(layout: Layout, hello: Hello) -> str:
         return (
             f"your base model differs from the run's, first in the frozen tensor {name}. If your script adds tokens or "
             "layers, set a seed before it does, as with transformers.set_seed(0). Otherwise, load "
-            f"{layout.provenance.describe_base()}, or start a new run in which all learners pass send_frozen=True to "
-            "join() and so receive the first learner's frozen weights (unless they are quantized)"
+            f"{layout.provenance.describe_base()}, or start a new run in which all learners pass "
+            "TensorOptions(send_frozen=True) and so receive the first learner's frozen weights (unless quantized)"
         )
     return ""
 
@@ -273,7 +273,7 @@ def _keep_local(tensor: str) -> str:
     pattern = f"{layer}.*" if layer else tensor
     return (
         f"to give each site its own layer, start a new run with --private-data --local '{pattern}' (in a script, "
-        f"shared_data=False and local=['{pattern}'])"
+        f"DataOptions(private=True) and TensorOptions(local=['{pattern}']))"
     )
 
 

@@ -54,7 +54,7 @@ def describe_datasets(hellos: Sequence[Hello]) -> str:
     return (
         f"the datasets differ in length ({sizes}), so the learners cannot share their epochs, and the run takes as "
         "long as the largest would alone; to finish sooner, give all learners the same data. If each site has its own "
-        "data, say so with --private-data or shared_data=False"
+        "data, say so with --private-data or DataOptions(private=True)"
     )
 
 

@@ -196,5 +196,5 @@ def _loss_warning(member: Member, loss: float, peer_loss: float, *, is_supervise
         )
     return (
         f"the training loss of {member.name} stays near {loss:.3g}, while its peers' is near {peer_loss:.3g}; "
-        f"{effect} check its data and learning rate, or pass shared_data=False if its data is meant to differ"
+        f"{effect} check its data and learning rate, or pass --private-data if its data is meant to differ"
     )

@@ -158,7 +158,7 @@ def _check_base(layout: Layout, members: Mapping[Path, Sequence[tuple[TensorSpec
         if first := layout.base_difference(read_base(place)) or next(differing, ""):
             raise SettingError(
                 f"{path} has a different base model than this learner, first in the frozen tensor {first}; load the "
-                "same weights before join(), or pass send_frozen=True to receive those that the file contains"
+                "same weights before join(), or pass TensorOptions(send_frozen=True) to receive those in the file"
             )
 
 

@@ -19,7 +19,7 @@ from urllib.parse import urlencode
 
 import pytest
 import torch
-from decoupled_diloco import join
+from deployment import join_deployed
 from run import FOR_EVER, START_SECONDS, Process
 from scraping import get, samples
 from torch import nn
@@ -92,7 +92,7 @@ def train(broker: str, run: str, name: str, step_seconds: float, stop: threading
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=rate)
     options: dict[str, Any] = {"join_timeout_seconds": START_SECONDS, "notice_seconds": 1}
-    with join(model, optimizer, address=broker, run=run, name=name, **options) as session:
+    with join_deployed(model, optimizer, address=broker, run=run, name=name, **options) as session:
         while not (stop.wait(step_seconds) or session.finished):
             loss = (model(torch.randn(8, 4)) - torch.randn(8, 1)).square().mean()
             loss.backward()

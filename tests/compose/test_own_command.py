@@ -33,10 +33,11 @@ trainer.fit(model, torch.utils.data.DataLoader(torch.randn(400, 4), batch_size=4
 pathlib.Path(socket.gethostname() + ".result").write_text(str(model.layers[0].weight.tolist()))
 """
 SLOW_SAVER = """
-import pathlib, sys, time
+import os, pathlib, sys, time
 import decoupled_diloco, torch
 
-with decoupled_diloco.join(torch.nn.Linear(64, 64), None, leave_on_sigterm=True, notice_seconds=120) as session:
+os.environ["DILOCO_NOTICE_SECONDS"] = "120"
+with decoupled_diloco.join(torch.nn.Linear(64, 64), None, leave_on_sigterm=True) as session:
     while session.step(1):
         pathlib.Path("training").touch()
         time.sleep(1)

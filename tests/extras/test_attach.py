@@ -13,7 +13,7 @@ import pytest
 import torch
 import transformers
 from adapted import Model, Module, batches, rows
-from decoupled_diloco import SettingError, attach
+from decoupled_diloco import DataOptions, SettingError, attach
 from decoupled_diloco.adapters.huggingface import DilocoCallback
 from decoupled_diloco.learner.data.loaders import PREFETCHED_BATCHES
 from facts import assert_mentions, raises_with
@@ -115,7 +115,7 @@ def test_without_a_run_the_trainers_train_alone(
     monkeypatch.delenv("DILOCO_BROKER", raising=False)
     first = trainer_of(tmp_path)
     second = lightning.Trainer(max_steps=6, logger=False, enable_checkpointing=False, accelerator="cpu")
-    assert attach(first, shared_data=False) is attach(second) is None
+    assert attach(first, data=DataOptions(private=True)) is attach(second) is None
     second.fit(Module(Model(), None), batches(None))
     assert first.train().global_step == second.global_step == 6
     assert capsys.readouterr().err.count("training_alone") == 2
@@ -126,8 +126,10 @@ def test_mistakes_name_the_remedy(tmp_path: Path) -> None:
         trainer_of(tmp_path, callbacks=[DilocoCallback("tcp://127.0.0.1:9")]).train()
     with raises_with(SettingError, "join(model, optimizer)"):
         attach(Model())
-    with raises_with(SettingError, "did you mean shared_data?"):
-        attach(trainer_of(tmp_path), share_data=False)
+    with raises_with(SettingError, "did you mean tensors?"):
+        attach(trainer_of(tmp_path), tensor=None)
+    with raises_with(SettingError, "DataOptions(private="):
+        DilocoCallback(shared_data=False)
 
 
 @pytest.mark.parametrize(

@@ -16,13 +16,13 @@ from typing import Any
 import peft
 import pytest
 import transformers
-from decoupled_diloco import join
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import Refused, SettingError
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.launcher.hub import REMOTE, key_file
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.recipes.pretrained import fetch
+from deployment import join_deployed
 from torch import nn
 from waiting import wait_for
 
@@ -70,7 +70,7 @@ def test_two_learners_fine_tune_an_adapter_that_reloads(
     learner = start(stack, *LEARNER, "--broker", address, "--key", str(key), "--threads", "1", "--join-timeout", "600")
     wrong = peft.get_peft_model(nn.Sequential(nn.Linear(8, 8)), peft.LoraConfig(r=4, target_modules=["0"]))
     with pytest.raises(Refused, match="use LoRA rank 8 with lora_alpha=16"):
-        join(wrong, None, address=address, key=key, join_timeout_seconds=600)
+        join_deployed(wrong, None, address=address, key=key, join_timeout_seconds=600)
 
     def is_over() -> bool:
         with suppress(OSError, IndexError):

@@ -15,6 +15,7 @@ from decoupled_diloco.adapters.huggingface import DilocoCallback
 from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from decoupled_diloco.learner.session import Session
+from deployment import deployed
 from facts import raises_with
 from lockstep import STEPS, Lockstep
 from manual_syncer import ManualSyncer
@@ -173,8 +174,11 @@ def test_sigterm_uploads_last_deltas_and_exits_with_143(broker: str, syncer: Man
 
 
 def test_a_wrong_address_is_one_message(tmp_path: Path) -> None:
-    with pytest.raises(DilocoError, match=r"^no syncer answered at tcp://127.0.0.1:9 [^\n]*$"):
-        trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9", join_timeout_seconds=0.5)).train()
+    with (
+        deployed(join_timeout_seconds=0.5),
+        pytest.raises(DilocoError, match=r"^no syncer answered at tcp://127.0.0.1:9 [^\n]*$"),
+    ):
+        trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9")).train()
 
 
 def test_a_trainer_with_two_callbacks_is_refused(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:

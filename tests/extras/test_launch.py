@@ -29,7 +29,8 @@ if "RANK" in os.environ:
     torch.distributed.init_process_group("gloo")
     print(f"world {torch.distributed.get_world_size()}")
 pause("loading")
-with decoupled_diloco.join(model, None, join_timeout_seconds=300) as session:
+os.environ["DILOCO_JOIN_TIMEOUT_SECONDS"] = "300"
+with decoupled_diloco.join(model, None) as session:
     pause("training")
     while session.step(tokens=1, loss=0.25):
         model.bias.data += 0.01

@@ -22,7 +22,7 @@ model = torch.nn.Linear(4, 1)
 if "RANK" in os.environ:
     torch.distributed.init_process_group("gloo")
 job = decoupled_diloco.Job(steps=20 * int(sys.argv[1]), epochs=int(sys.argv[1]))
-with decoupled_diloco.join(model, None, job=job, join_timeout_seconds=300) as run:
+with decoupled_diloco.join(model, None, job=job) as run:
     for sample in itertools.count():
         model.bias.data += 0.01
         time.sleep(0.005)
@@ -30,6 +30,11 @@ with decoupled_diloco.join(model, None, job=job, join_timeout_seconds=300) as ru
             break
 sys.stdout.write(f"result {run.name} {run.adapter.may_stop} {run.local_steps} {model.bias.item()}\\n")
 """
+
+
+@pytest.fixture(autouse=True)
+def _long_join_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DILOCO_JOIN_TIMEOUT_SECONDS", "300")
 
 
 def start(place: Path, *arguments: str) -> Process:
@@ -62,6 +67,7 @@ def test_diloco_stop_finishes_a_run_with_keys(tmp_path: Path) -> None:
 SITES = """
 import os, time, torch
 from torch.utils.data import DataLoader
+from decoupled_diloco import DataOptions
 from decoupled_diloco.adapters import huggingface, lightning
 import lightning as L, transformers
 
@@ -78,11 +84,11 @@ class Model(L.LightningModule):
         return torch.optim.AdamW(self.parameters(), 1e-3)
 
 if os.environ["DILOCO_COPY"] == "1":
-    callback, rows = lightning.DilocoCallback(shared_data=False), [{"x": x} for x in torch.randn(80, 4)]
+    callback, rows = lightning.DilocoCallback(data=DataOptions(private=True)), [{"x": x} for x in torch.randn(80, 4)]
     trainer = L.Trainer(max_epochs=2, callbacks=[callback], logger=False, enable_checkpointing=False, accelerator="cpu")
     trainer.fit(Model(), DataLoader(rows, batch_size=40, shuffle=True))
 else:
-    callback, rows = huggingface.DilocoCallback(shared_data=False), [{"x": x} for x in torch.randn(320, 4)]
+    callback, rows = huggingface.DilocoCallback(data=DataOptions(private=True)), [{"x": x} for x in torch.randn(320, 4)]
     args = transformers.TrainingArguments(
         "out", num_train_epochs=2, learning_rate=1e-3, lr_scheduler_type="constant", save_strategy="no", use_cpu=True
     )
@@ -126,7 +132,7 @@ if os.environ["DILOCO_COPY"] == "1":
     model = Model()
     model.layer = torch.nn.Linear(4, 1)
     trainer = L.Trainer(
-        max_epochs=2, callbacks=[DilocoCallback(join_timeout_seconds=300)], logger=False, enable_checkpointing=False,
+        max_epochs=2, callbacks=[DilocoCallback()], logger=False, enable_checkpointing=False,
         accelerator="cpu", devices=int(os.environ.get("WORLD_SIZE", 1)),
     )
     trainer.fit(model, DataLoader(rows, batch_size=3, shuffle=True, num_workers=1))
@@ -144,7 +150,7 @@ else:
         "out", num_train_epochs=2, learning_rate=1e-3, per_device_train_batch_size=2, gradient_accumulation_steps=2,
         save_strategy="no", use_cpu=True,
     )
-    trainer = Trainer(model, args, train_dataset=rows, callbacks=[DilocoCallback(join_timeout_seconds=300)])
+    trainer = Trainer(model, args, train_dataset=rows, callbacks=[DilocoCallback()])
     trainer.train()
 """
 

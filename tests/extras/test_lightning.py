@@ -13,6 +13,7 @@ from decoupled_diloco.adapters.lightning import DilocoCallback
 from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from decoupled_diloco.learner.model import temporary_copy
+from deployment import deployed
 from facts import raises_with
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -190,8 +191,11 @@ def test_pytorch_lightning_is_served_as_well(tmp_path: Path, imports: tuple[str,
 
 
 def test_a_wrong_address_is_one_message(tmp_path: Path) -> None:
-    with pytest.raises(DilocoError, match=r"^no syncer answered at tcp://127.0.0.1:9 [^\n]*$"):
-        trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9", join_timeout_seconds=0.5)).fit(Module(), batches())
+    with (
+        deployed(join_timeout_seconds=0.5),
+        pytest.raises(DilocoError, match=r"^no syncer answered at tcp://127.0.0.1:9 [^\n]*$"),
+    ):
+        trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9")).fit(Module(), batches())
 
 
 def test_the_callback_refuses_an_old_lightning(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -36,11 +36,12 @@ def hold():
     while holds:
         time.sleep(0.02)
 
+%env DILOCO_JOIN_TIMEOUT_SECONDS=180
 holds = True
 arguments = transformers.TrainingArguments("out", max_steps=24, report_to="none", use_cpu=True, disable_tqdm=True)
 rows = [{"input_ids": row} for row in torch.randn(64, 4)]
 """
-JOIN = "session = join(Model(4, 1), None, join_timeout_seconds=180)\n"
+JOIN = "session = join(Model(4, 1), None)\n"
 TRAINER = """
 trainer = transformers.Trainer(Model(4, 1), arguments, train_dataset=rows)
 callback = attach(trainer)

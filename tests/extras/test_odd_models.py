@@ -16,6 +16,7 @@ from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import DilocoError, Refused, SettingError
 from decoupled_diloco.common.net.auth_keys import new_key
 from decoupled_diloco.common.net.messages import Goodbye
+from deployment import deployed
 from facts import raises_with
 from manual_syncer import ManualSyncer
 from safetensors.torch import load_file
@@ -98,13 +99,8 @@ def test_a_wrong_key_is_one_message(tmp_path: Path, library: str) -> None:
     broker = Broker(BrokerConfig(port=free_port(), keys=tmp_path / "theirs"))
     broker.start()
     try:
-        with pytest.raises(DilocoError, match=r"^[^\n]* key [^\n]*$"):
-            LIBRARIES[library](
-                f"tcp://127.0.0.1:{broker.config.port}",
-                Model(),
-                key=tmp_path / "mine" / "me.key",
-                join_timeout_seconds=2,
-            )
+        with deployed(join_timeout_seconds=2), pytest.raises(DilocoError, match=r"^[^\n]* key [^\n]*$"):
+            LIBRARIES[library](f"tcp://127.0.0.1:{broker.config.port}", Model(), key=tmp_path / "mine" / "me.key")
     finally:
         broker.stop()
     assert left_nothing()

@@ -52,7 +52,7 @@ def test_a_base_that_differs_only_in_its_scales_is_refused(
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad])
     with syncer_run(tmp_path, fragments=2, overlap=1, steps=6) as run:
         join(build(), None, address=run.address).close()
-        with pytest.raises(Refused, match=r" 1\.(weight|<quantization state>);.* send_frozen=True"):
+        with pytest.raises(Refused, match=r" 1\.(weight|<quantization state>);.* TensorOptions\(send_frozen=True"):
             join(build(2.0), None, address=run.address)
         model(torch.ones(2, 64))  # bitsandbytes moves its state in the first forward pass
         with join(model, optimizer, address=run.address) as session:

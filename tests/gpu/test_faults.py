@@ -61,7 +61,7 @@ def test_a_learner_that_runs_out_of_memory_leaves_and_the_run_keeps_its_model(tm
         wait_for(lambda: run.rounds.members.by_name["me"].state == "left", "it has left")
         assert set(run.rejected) <= {"stranger", "late", "attempt"}, "an earlier delta may arrive after the goodbye"
         with join(model, None, address=run.address, name="me") as again:
-            assert any(again.versions)
+            assert any(again.adapter.versions)
 
 
 def test_global_weights_keeps_its_copy_on_the_host(tmp_path: Path) -> None:

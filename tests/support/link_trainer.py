@@ -12,8 +12,9 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import Call, Message
-from decoupled_diloco.learner.session import Session, join
+from decoupled_diloco.learner.session import Session
 from decoupled_diloco.syncer.rounds.types import Contribution
+from deployment import join_deployed
 from manual_syncer import ManualSyncer
 from session_mailbox import wait_for_call, wait_for_update
 from torch import nn
@@ -73,7 +74,7 @@ def trainer(address: str, **more: Any) -> Trainer:
     model = Model(-1.0)
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=1.0)
     rows: dict[str, Any] = {"name": "me", "run": "r"}
-    return Trainer(model, optimizer, join(model, optimizer, address=address, **(rows | more)))
+    return Trainer(model, optimizer, join_deployed(model, optimizer, address=address, **(rows | more)))
 
 
 def summary(delta: Contribution) -> tuple[int, int, float]:

@@ -15,16 +15,19 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
+from unittest.mock import patch
 
 import decoupled_diloco
 import torch
 import torch.distributed as dist
+from decoupled_diloco.common.config import LEARNER_TIMEOUTS, variable
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import Goodbye, SyncerHeartbeat
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.tensors.fragments import Plan
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.protocol import join as join_protocol
+from deployment import join_deployed
 from lockstep import Lockstep
 from logged import logged
 from manual_syncer import ManualSyncer, settings
@@ -215,7 +218,9 @@ def refused(
     optimizer = torch.optim.SGD([p for p in (trained or model).parameters() if p.requires_grad])
     more.setdefault("run", "r")
     more.setdefault("join_timeout_seconds", 20.0)
-    return error_of(lambda: decoupled_diloco.join(model, optimizer, address=address, **more))
+    timeouts = {variable(name): str(more.pop(name)) for name in LEARNER_TIMEOUTS if name in more}
+    with patch.dict(os.environ, timeouts):
+        return error_of(lambda: decoupled_diloco.join(model, optimizer, address=address, **more))
 
 
 class Reordered(Model):
@@ -436,7 +441,7 @@ def orphaned(folder: str) -> tuple[str, dict[str, Tensor]]:
     """The syncer falls silent while the model changes: the error, and the global model."""
     model = sharded(Model(), "fsdp")
     with run() as (address, syncer):
-        session = decoupled_diloco.join(
+        session = join_deployed(
             model, None, address=address, name="me", directory=folder, orphan_timeout_seconds=ORPHAN_SECONDS
         )
         published = state_of(model)

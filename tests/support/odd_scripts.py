@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from decoupled_diloco.learner.session import Session, join
+from decoupled_diloco.learner.session import Session
+from deployment import join_deployed
 from manual_syncer import ManualSyncer, settings
 from torch import nn
 
@@ -29,7 +30,7 @@ def syncer_at(broker: str, **changes: Any) -> ManualSyncer:
 
 def member(broker: str, model: nn.Module, **more: Any) -> Session:
     trained = [p for p in model.parameters() if p.requires_grad]
-    return join(model, torch.optim.SGD(trained, lr=1.0), address=broker, **({"name": "me", "run": "r"} | more))
+    return join_deployed(model, torch.optim.SGD(trained, lr=1.0), address=broker, **({"name": "me", "run": "r"} | more))
 
 
 def trained_of(model: nn.Module) -> list[nn.Parameter]:

@@ -15,9 +15,10 @@ from transport import free_port
 pytestmark = pytest.mark.slow
 
 SCRIPT = """
-import time, torch, decoupled_diloco
+import os, time, torch, decoupled_diloco
 model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
-with decoupled_diloco.join(model, None, orphan_timeout_seconds=25) as session:
+os.environ["DILOCO_ORPHAN_TIMEOUT_SECONDS"] = "25"
+with decoupled_diloco.join(model, None) as session:
     while session.step(tokens=10, loss=1.0):
         model[0].weight.data += 0.001
         time.sleep(0.02)

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from decoupled_diloco import DataOptions
 from decoupled_diloco.learner.session import Session, join
 from decoupled_diloco.syncer.protocol import end_of_run, weighting
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
@@ -30,7 +31,9 @@ def network() -> nn.Sequential:
 def train(address: str, name: str, into: dict[str, Any], stop: Event) -> None:
     model, random = network(), torch.Generator().manual_seed(len(into))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
-    with join(model, optimizer, address=address, name=name, shared_data=False) as session:  # equal weights at any speed
+    with join(
+        model, optimizer, address=address, name=name, data=DataOptions(private=True)
+    ) as session:  # equal weights at any speed
         into[name] = session, model
         while not (session.finished or stop.is_set()):
             x = torch.randn(256, 4, generator=random) + CENTRE[name]

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from decoupled_diloco import TensorOptions
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import Refused, SettingError
 from decoupled_diloco.common.run.folder import RunFolder, Setup
@@ -76,7 +77,9 @@ def test_the_base_is_compared_but_neither_sent_nor_stored(
     run.stop()
     run.start()
 
-    with pytest.raises(Refused, match=r"frozen tensor base\.weight\. .* seed .* load org/base, .* send_frozen=True"):
+    with pytest.raises(
+        Refused, match=r"frozen tensor base\.weight\. .* seed .* load org/base, .* TensorOptions\(send_frozen=True"
+    ):
         joined(run, Adapted(base=1))
     with pytest.raises(Refused, match=r"LoRA rank\D+2\D+4\b"):
         joined(run, Adapted(rank=4, dtype=torch.float16))
@@ -107,12 +110,12 @@ def test_the_base_is_compared_but_neither_sent_nor_stored(
 
 def test_send_frozen_sends_the_base_but_nothing_that_a_learner_has(run: SyncerRun, tmp_path: Path) -> None:
     first, other = Adapted(rank=WIDTH), Adapted(base=1, rank=WIDTH)
-    joined(run, first, send_frozen=True).close()
+    joined(run, first, tensors=TensorOptions(send_frozen=True)).close()
     assert run.syncer.transport.traffic()["syncer_bytes_up"] < BASE_BYTES / 4
-    joined(run, other, send_frozen=True).close()
+    joined(run, other, tensors=TensorOptions(send_frozen=True)).close()
     assert run.syncer.transport.traffic()["syncer_bytes_up"] > BASE_BYTES
     assert torch.equal(other.base.weight, first.base.weight)
-    with pytest.raises(Refused, match="must pass send_frozen=True"):
+    with pytest.raises(Refused, match=r"must pass TensorOptions\(send_frozen=True\)"):
         joined(run, first)
     run.stop()
     other.load_state_dict(load_file(tmp_path / "model.safetensors"))

@@ -149,7 +149,7 @@ def test_a_learner_whose_router_forgot_it_reconnects_and_gets_the_model_of_a_run
         began = time.monotonic()
         laptop = train(router.address, "laptop", sleep_once, None)
         assert time.monotonic() - began < sockets.DEAD_CONNECTION_SECONDS
-        assert laptop.versions == tuple(run.store.model.versions)
+        assert laptop.adapter.versions == tuple(run.store.model.versions)
         desktop.join()
 
 

@@ -13,6 +13,7 @@ from decoupled_diloco import Session, join
 from decoupled_diloco.common.files import append_lines
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.launcher.final_report import export_model, find_kept
+from deployment import join_deployed
 from logged import logged
 from safetensors.torch import load_file
 from syncer_run import SyncerRun, syncer_run
@@ -88,7 +89,10 @@ def test_close_delivers_the_last_evaluation_to_the_next_syncer(
         wait_for(lambda: session._link.mailbox.leaving, "the script closes its session")
         run.start(listen_seconds=1.0)
 
-    with ThreadPoolExecutor() as pool, join(model, None, address=run.address, run="run", notice_seconds=120) as session:
+    with (
+        ThreadPoolExecutor() as pool,
+        join_deployed(model, None, address=run.address, run="run", notice_seconds=120) as session,
+    ):
         evaluate(session, model, 0.3)
         train(session, model)
         wait_until_recorded(run, 0.3)
@@ -105,7 +109,7 @@ def test_close_delivers_the_last_evaluation_to_the_next_syncer(
 
 def test_an_evaluation_that_cannot_be_delivered_is_named(run: SyncerRun) -> None:
     with logged(run.directory) as events:
-        with join(nn.Linear(4, 4), None, address=run.address, run="run", notice_seconds=0) as session:
+        with join_deployed(nn.Linear(4, 4), None, address=run.address, run="run", notice_seconds=0) as session:
             run.crash()
             session.log(eval_loss=0.1)
         assert [event["names"] for event in events("metrics_not_sent")] == ["eval_loss"]

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco import join
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import BrokerConfig
@@ -25,6 +24,7 @@ from decoupled_diloco.launcher.preflight import Prepared, prepare
 from decoupled_diloco.launcher.remote_access import RemoteAccess
 from decoupled_diloco.learner.arguments import resolve_target
 from decoupled_diloco.learner.net import discovery
+from deployment import join_deployed
 from facts import assert_mentions, raises_with
 from torch import nn
 from transport import free_port
@@ -156,7 +156,7 @@ def test_a_revoked_or_outdated_invitation_is_refused_and_the_others_work(
         assert run_command(["join", "--join-timeout", "3600"]) == 2
         assert_mentions(capsys.readouterr().err, "revoked", "diloco invite")
         with raises_with(Refused, "outdated"):
-            join(nn.Linear(2, 2), None, address=outdated.text(), join_timeout_seconds=3600)
+            join_deployed(nn.Linear(2, 2), None, address=outdated.text(), join_timeout_seconds=3600)
         relayed = replace(outdated, brokers=f"{outdated.brokers},tcp://127.0.0.2:1")
         with pytest.raises(PeerLost) as caught:  # its hub may only be down
             discovery.discover(relayed.brokers, "", 1, relayed.key)

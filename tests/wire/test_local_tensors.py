@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco import Observer, Refused, SettingError, join
+from decoupled_diloco import DataOptions, Observer, Refused, SettingError, TensorOptions, join
 from decoupled_diloco.syncer.protocol import end_of_run
 from decoupled_diloco.syncer.storage.model_file import read_base
 from facts import assert_mentions, raises_with
@@ -57,7 +57,9 @@ def train_sites(
     def train(address: str, name: str) -> None:
         model = models[name]
         optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-        with join(model, optimizer, address=address, name=name, **{"shared_data": False} | options) as session:
+        with join(
+            model, optimizer, address=address, name=name, **{"data": DataOptions(private=True)} | options
+        ) as session:
             after_join(name)
             while not (stop.is_set() or session.finished):
                 optimizer.zero_grad()
@@ -84,7 +86,7 @@ def test_local_tensors_are_trained_but_neither_sent_nor_overwritten(tmp_path: Pa
     a, b = Net(classes=3, scale=5), Net(classes=5, scale=500)
     initial_head = b.head.weight.detach().clone()
     with logged(tmp_path) as events:
-        train_sites(tmp_path / "run", {"a": a, "b": b}, {"a": -2, "b": 2}, local=LOCAL)
+        train_sites(tmp_path / "run", {"a": a, "b": b}, {"a": -2, "b": 2}, tensors=TensorOptions(local=LOCAL))
         assert not events("buffers_differ") + events("buffer_changed")
     assert torch.equal(a.state_dict()["body.1.weight"], b.state_dict()["body.1.weight"])
     assert not torch.equal(b.head.weight, initial_head)
@@ -118,7 +120,9 @@ def test_buffers_that_differ_widely_are_named_with_the_remedy(
 
 def test_the_remedy_keeps_the_local_patterns_and_is_repeated_at_the_end(tmp_path: Path) -> None:
     with logged(tmp_path) as events:
-        train_sites(tmp_path / "run", {"a": Net(), "b": Net()}, {"a": 0, "b": 2}, local=["head.*"])
+        train_sites(
+            tmp_path / "run", {"a": Net(), "b": Net()}, {"a": 0, "b": 2}, tensors=TensorOptions(local=["head.*"])
+        )
         for event in ("buffers_differ", "finished_with_warning"):
             assert {each["message"].rpartition("--local ")[2] for each in events(event)} == {"'head.*,*.running_*'"}
 
@@ -126,12 +130,16 @@ def test_the_remedy_keeps_the_local_patterns_and_is_repeated_at_the_end(tmp_path
 def test_a_restarted_learner_gets_its_local_tensors_from_its_state(tmp_path: Path) -> None:
     first, second = Net(scale=7), Net()
     with syncer_run(tmp_path) as run:
-        with join(first, torch.optim.SGD(first.parameters()), address=run.address, local=LOCAL) as session:
+        with join(
+            first, torch.optim.SGD(first.parameters()), address=run.address, tensors=TensorOptions(local=LOCAL)
+        ) as session:
             state = copy.deepcopy(session.state_dict())
-        with join(second, torch.optim.SGD(second.parameters()), address=run.address, local=LOCAL) as session:
+        with join(
+            second, torch.optim.SGD(second.parameters()), address=run.address, tensors=TensorOptions(local=LOCAL)
+        ) as session:
             assert not torch.equal(first.head.weight, second.head.weight)
             assert session.load_state_dict(state)
-        with Observer(run.address, observed := Net(classes=9), local=LOCAL) as observer:
+        with Observer(run.address, observed := Net(classes=9), tensors=TensorOptions(local=LOCAL)) as observer:
             observer.load()
     torch.testing.assert_close(second.state_dict(), first.state_dict(), rtol=0, atol=0)
     assert torch.equal(observed.state_dict()["body.1.weight"], first.state_dict()["body.1.weight"])
@@ -144,13 +152,16 @@ def test_sites_that_cannot_share_a_head_are_refused_with_the_remedy(tmp_path: Pa
         with raises_with(Refused, "dog, fox, owl", "cat, dog, fox", "local=['head.*']"):
             join(Net(labels="dog fox owl"), None, address=run.address)
         with raises_with(Refused, "keeps nothing local", "keeps head local"):
-            join(Net(), None, address=run.address, local="head")
+            join(Net(), None, address=run.address, tensors=TensorOptions(local="head"))
         join(Net(labels="cat dog fox"), None, address=run.address).abort()
 
 
 def test_local_heads_may_have_different_labels(tmp_path: Path) -> None:
-    with syncer_run(tmp_path) as run, join(Net(labels="cat dog fox"), None, address=run.address, local="head.*"):
-        join(Net(labels="dog fox owl"), None, address=run.address, local="head.*").abort()
+    with (
+        syncer_run(tmp_path) as run,
+        join(Net(labels="cat dog fox"), None, address=run.address, tensors=TensorOptions(local="head.*")),
+    ):
+        join(Net(labels="dog fox owl"), None, address=run.address, tensors=TensorOptions(local="head.*")).abort()
 
 
 @pytest.mark.parametrize(
@@ -164,4 +175,4 @@ def test_local_heads_may_have_different_labels(tmp_path: Path) -> None:
 )
 def test_useless_patterns_are_refused(local: Any, words: str) -> None:
     with raises_with(SettingError, words):
-        join(Net(), None, address="tcp://127.0.0.1:9", local=local)
+        join(Net(), None, address="tcp://127.0.0.1:9", tensors=TensorOptions(local=local))

@@ -24,6 +24,7 @@ from decoupled_diloco.syncer.storage import stall
 from decoupled_diloco.syncer.storage.catalog import FolderName, KeptModel, find_model
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.retention import thin
+from deployment import join_deployed
 from logged import logged
 from ranks import results, run_ranks
 from syncer_run import SyncerRun, syncer_run
@@ -44,7 +45,7 @@ def test_a_join_outlasts_a_slow_write_of_the_initial_model(tmp_path: Path, monke
     monkeypatch.setattr(keep_alive, "QUIET_SECONDS", 0.0)
     with (
         syncer_run(tmp_path, **SMALL) as run,
-        join(torch.nn.Linear(4, 4), None, address=run.address, join_timeout_seconds=8) as session,
+        join_deployed(torch.nn.Linear(4, 4), None, address=run.address, join_timeout_seconds=8) as session,
     ):
         assert session.adapter.versions == (0, 0)
 
@@ -71,12 +72,12 @@ def blocked_recovery(run: SyncerRun, monkeypatch: pytest.MonkeyPatch) -> Iterato
 
 def test_learners_outlast_a_slow_recovery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def join_late(**options: Any) -> tuple[int, ...]:
-        with join(torch.nn.Linear(4, 4), None, address=run.address, join_timeout_seconds=8, **options) as late:
-            return late.versions
+        with join_deployed(torch.nn.Linear(4, 4), None, address=run.address, join_timeout_seconds=8, **options) as late:
+            return late.adapter.versions
 
     with (
         syncer_run(tmp_path, **SMALL) as run,
-        join(torch.nn.Linear(4, 4), None, address=run.address, orphan_timeout_seconds=10) as session,
+        join_deployed(torch.nn.Linear(4, 4), None, address=run.address, orphan_timeout_seconds=10) as session,
         ThreadPoolExecutor() as pool,
     ):
         with blocked_recovery(run, monkeypatch):
@@ -94,7 +95,7 @@ def test_a_stalled_recovery_loses_its_lease_and_its_learners(tmp_path: Path, mon
         join(torch.nn.Linear(4, 4), None, address=run.address).close()
         with blocked_recovery(run, monkeypatch):
             with pytest.raises(PeerLost):
-                join(torch.nn.Linear(4, 4), None, address=run.address, join_timeout_seconds=3)
+                join_deployed(torch.nn.Linear(4, 4), None, address=run.address, join_timeout_seconds=3)
             wait_for(lambda: events("lease_not_renewed") and events("syncer_stalled"), "the stall is reported")
 
 

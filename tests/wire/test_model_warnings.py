@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from decoupled_diloco import Refused, join
+from decoupled_diloco import DataOptions, Refused, join
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.launcher.final_report import show_report
@@ -62,7 +62,7 @@ def test_a_learner_with_other_labels_is_refused_unless_its_data_is_private(tmp_p
             wait_for(lambda: not first._link.mailbox.metrics.has_values, "the syncer has the first sample")
             with raises_with(Refused, "label", "seed", "--private-data"):
                 train()
-            with join(nn.Linear(4, 4), None, address=run.address, name="c", shared_data=False) as private:
+            with join(nn.Linear(4, 4), None, address=run.address, name="c", data=DataOptions(private=True)) as private:
                 private.sampler(rows(1))
                 private.step(1, batch=torch.ones(1))
                 mailbox = private._link.mailbox

@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco import Orphaned, Session, join
+from decoupled_diloco import Orphaned, Session, TensorOptions, join
 from decoupled_diloco.cli.commands import syncer
 from decoupled_diloco.cli.options_from_settings import explicit_options
 from decoupled_diloco.common.config import SyncerConfig
 from decoupled_diloco.common.tensors.digests import base_digest
 from decoupled_diloco.launcher.preflight import syncer_config
 from decoupled_diloco.syncer.storage.model_file import read_base
+from deployment import join_deployed
 from safetensors.torch import load_file
 from silence import ORPHAN_SECONDS, quick_silence
 from syncer_run import syncer_run
@@ -50,7 +51,9 @@ def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
     monkeypatch.chdir(tmp_path)
     model = new_model()
     with syncer_run(tmp_path / "lost", steps=10**6) as run:
-        with join(model, None, address=run.address, name="me", orphan_timeout_seconds=ORPHAN_SECONDS) as session:
+        with join_deployed(
+            model, None, address=run.address, name="me", orphan_timeout_seconds=ORPHAN_SECONDS
+        ) as session:
             wait_for(
                 lambda: train(model, session) and min(session.adapter.versions) >= 2, "every fragment is merged twice"
             )
@@ -80,7 +83,9 @@ def orphan_file(folder: Path, model: nn.Module, **options: Any) -> Path:
     """Join a new run, which stays at version 0, and lose its syncer."""
     with (
         syncer_run(folder / "lost", steps=10**7, sync_every=10**6) as run,
-        join(model, None, address=run.address, name="me", orphan_timeout_seconds=ORPHAN_SECONDS, **options) as session,
+        join_deployed(
+            model, None, address=run.address, name="me", orphan_timeout_seconds=ORPHAN_SECONDS, **options
+        ) as session,
     ):
         run.crash()
         with quick_silence(), pytest.raises(Orphaned):
@@ -94,7 +99,7 @@ def test_the_file_has_the_precision_of_the_master_weights(tmp_path: Path, monkey
     monkeypatch.chdir(tmp_path)
     model = nn.Sequential(nn.Linear(16, 16), nn.Linear(16, 16))
     masters = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
-    saved = load_file(orphan_file(tmp_path, model.bfloat16(), masters=masters))
+    saved = load_file(orphan_file(tmp_path, model.bfloat16(), tensors=TensorOptions(masters=masters)))
     torch.testing.assert_close(saved, masters, rtol=0, atol=0)
     assert saved["0.weight"].dtype == torch.float32
 

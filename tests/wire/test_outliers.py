@@ -10,9 +10,11 @@ from typing import Any
 import decoupled_diloco
 import pytest
 import torch
+from decoupled_diloco import DataOptions
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.read_status import RunSource
+from deployment import join_deployed
 from logged import logged
 from syncer_run import syncer_run
 from torch import nn
@@ -26,9 +28,7 @@ class Learners:
         self.rates, self.models = rates, {name: nn.ParameterList(torch.zeros(128) for _ in "abc") for name in rates}
         self.sessions = {
             name: stack.enter_context(
-                decoupled_diloco.join(
-                    model, None, address=address, name=name, notice_seconds=0, **options.get(name, {})
-                )
+                join_deployed(model, None, address=address, name=name, notice_seconds=0, **options.get(name, {}))
             )
             for name, model in self.models.items()
         }
@@ -65,7 +65,7 @@ def test_a_mistyped_rate_is_clipped_and_named_in_redis_the_status_and_the_learne
             assert 0 < float(learners.models["a"][0].detach().max()) < 1.5 * sound.local_steps
 
 
-@pytest.mark.parametrize("is_declared", [True, False], ids=["shared_data=False", "different hashes"])
+@pytest.mark.parametrize("is_declared", [True, False], ids=["private data", "different hashes"])
 def test_sites_are_weighted_by_their_datasets_and_not_by_their_batches(tmp_path: Path, is_declared: bool) -> None:
     with (
         EmbeddedRedis(tmp_path) as redis,
@@ -74,7 +74,7 @@ def test_sites_are_weighted_by_their_datasets_and_not_by_their_batches(tmp_path:
     ):
         sizes = {
             name: {"job": decoupled_diloco.Job(dataset_size=size)}
-            | ({"shared_data": False} if is_declared else {"data_hash": name})
+            | {"data": DataOptions(private=True) if is_declared else DataOptions(hash=name)}
             for name, size in (("large", 900), ("small", 100))
         }
         learners = Learners(stack, run.address, {"large": 1, "small": 1}, **sizes)

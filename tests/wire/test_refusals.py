@@ -20,8 +20,8 @@ from decoupled_diloco.common.net.connection_monitor import ABORTED_HANDSHAKES, M
 from decoupled_diloco.common.net.messages import Ping, heartbeat_topic, prefix
 from decoupled_diloco.common.net.sockets import Address, BrokerConnection, PublishSocket, SubscribeSocket, refusal_of
 from decoupled_diloco.learner.net.discovery import discover
-from decoupled_diloco.learner.session import join
 from decoupled_diloco.syncer.transport import Transport
+from deployment import join_deployed
 from facts import assert_mentions, raises_with
 from torch import nn
 from transport import context, free_port
@@ -212,7 +212,9 @@ def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:
             with raises_with(Refused, wants_key, f"{seconds:g} s"):
                 discover(str(address), timeout_seconds=seconds)
             with raises_with(Refused, wants_key, "me", f"{seconds:g} s"):
-                join(nn.Linear(2, 2), None, address=str(address), run="r", name="me", join_timeout_seconds=seconds)
+                join_deployed(
+                    nn.Linear(2, 2), None, address=str(address), run="r", name="me", join_timeout_seconds=seconds
+                )
 
         with_growing_timeout(check)
         file = place.new(broker="elsewhere", role="syncer", name="s")

@@ -149,7 +149,7 @@ SCRIPT = """
 import decoupled_diloco, torch
 model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=24), tape="tape") as session:
+with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=24)) as session:
     while not session.finished:
         model(torch.randn(4)).sum().backward()
         optimizer.step()
@@ -160,11 +160,22 @@ with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=24),
 @pytest.mark.slow
 def test_a_script_finishes_a_run_with_the_text_of_its_key() -> None:
     Path("train.py").write_text(SCRIPT)
-    learner = ["sh", "-c", 'DILOCO_KEY="$(cat "$DILOCO_KEY")" exec "$@"', "sh", *DILOCO, "learner", "--"]
+    learner = [
+        "sh",
+        "-c",
+        'DILOCO_KEY="$(cat "$DILOCO_KEY")" exec "$@"',
+        "sh",
+        *DILOCO,
+        "learner",
+        "--tape",
+        "tape",
+        "--",
+    ]
     up = [*DILOCO, "up", "--run", "r", "--learners", "1", "--host", "127.0.0.1", "--no-dashboard", "--"]
     result = subprocess.run([*up, *learner, sys.executable, "train.py"], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     assert Path("runs/r/model.safetensors").exists()
+    assert any(Path("tape").iterdir())
     file = Path("runs/r/keys/learner-1.key")
     secret = Key.load(file).secret
     assert files_with(secret) == [file]

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from decoupled_diloco import Job, join
+from decoupled_diloco import DataOptions, Job, join
 from decoupled_diloco.common.config import CHUNK_BYTES, LearnerConfig, TaskSettings
 from decoupled_diloco.common.errors import SettingError, Unavailable
 from decoupled_diloco.learner.net.discovery import discover
@@ -103,7 +103,7 @@ def test_different_data_is_announced_to_the_syncer_and_to_both_sites(tmp_path: P
                 address=config.broker,
                 run=config.run,
                 name=name,
-                data_hash=name,
+                data=DataOptions(hash=name),
                 job=Job(dataset_size=size),
             )
             stack.callback(session.abort)

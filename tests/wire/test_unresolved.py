@@ -15,6 +15,7 @@ from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.monitor.doctor.diagnose import diagnose
 from decoupled_diloco.syncer.transport import Transport
+from deployment import deployed
 from facts import assert_mentions
 from logged import logged
 from torch import nn
@@ -32,8 +33,8 @@ def test_a_process_that_looks_for_a_broker_whose_name_leads_nowhere_reports_it(t
         with pytest.raises(PeerLost, match=MESSAGE):
             discover(NOWHERE, timeout_seconds=seconds)
         before = len(events("broker_unreachable"))
-        with pytest.raises(PeerLost, match=MESSAGE):
-            Observer(NOWHERE, nn.Linear(2, 2), run="r", join_timeout_seconds=seconds)
+        with deployed(join_timeout_seconds=seconds), pytest.raises(PeerLost, match=MESSAGE):
+            Observer(NOWHERE, nn.Linear(2, 2), run="r")
         assert len(events("broker_unreachable")) == before + 1
 
     with logged(tmp_path) as events:

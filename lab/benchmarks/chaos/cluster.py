@@ -20,7 +20,7 @@ from typing import Any
 
 import redis
 import zmq
-from decoupled_diloco.common.config import without_options
+from decoupled_diloco.common.config import LearnerConfig, without_options
 from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.common.log import configure
 from decoupled_diloco.common.net.channels import Channel, Endpoint
@@ -251,6 +251,7 @@ def _diloco(arguments: list[str]) -> None:
 
 def _learn(plan: ChaosBench, name: str, addresses: str, folder: Path, log: Path) -> None:
     import torch  # noqa: PLC0415 the parent process does not need it
+    from decoupled_diloco.learner.arguments import deployed_as  # noqa: PLC0415
     from decoupled_diloco.learner.session import join  # noqa: PLC0415
 
     configure(name, json_file=log, terminal=False)
@@ -259,7 +260,8 @@ def _learn(plan: ChaosBench, name: str, addresses: str, folder: Path, log: Path)
     model = torch.nn.ModuleList(torch.nn.Linear(width, width, bias=False) for _ in range(plan.fragments))
     rows = [parameter.detach()[0] for parameter in model.parameters()]
     with (
-        join(model, None, address=addresses, name=name, leave_on_sigterm=True, directory=folder) as session,
+        deployed_as(LearnerConfig(name=name, directory=folder)),
+        join(model, None, address=addresses, name=name, leave_on_sigterm=True) as session,
         (folder / f"{name}-{session.adapter.incarnation}.steps").open("wb", buffering=0) as steps,
     ):
         while not (session.finished or session.preempted):

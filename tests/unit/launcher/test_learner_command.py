@@ -59,3 +59,9 @@ def test_a_script_that_exits_with_0_on_sigterm_counts_as_interrupted() -> None:
 def test_options_of_the_built_in_learner_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["learner", "--device", "cuda", "--", "true"]) == 2
     assert_mentions(capsys.readouterr().err, "--device", "built-in")
+
+
+def test_timeouts_and_folders_reach_the_command(capfd: pytest.CaptureFixture[str]) -> None:
+    script = "echo $DILOCO_JOIN_TIMEOUT_SECONDS $DILOCO_NOTICE_SECONDS $DILOCO_DIRECTORY"
+    run_command(["learner", "--join-timeout", "5", "--notice-seconds", "0", "--dir", "out", "--", "sh", "-c", script])
+    assert capfd.readouterr().out == "5.0 0.0 out\n"

@@ -9,7 +9,7 @@ import venv
 from pathlib import Path
 
 import pytest
-from decoupled_diloco import SettingError, join
+from decoupled_diloco import SettingError, TensorOptions, join
 from decoupled_diloco.common.process import outcome
 from decoupled_diloco.launcher.script_options import ScriptOptions
 from facts import assert_mentions, raises_with
@@ -53,7 +53,7 @@ def test_an_environment_without_the_package_fails_only_if_it_trains(
     assert alone.returncode == 0
 
 
-@pytest.mark.parametrize("text", ["shared_data=false", "[]"])
+@pytest.mark.parametrize("text", ["optional=false", "[]", '{"tensors": 1}'])
 def test_join_options_must_be_an_object(text: str) -> None:
     with raises_with(SettingError, "--join-options", "JSON"):
         ScriptOptions(join_options=text)
@@ -61,13 +61,17 @@ def test_join_options_must_be_an_object(text: str) -> None:
 
 @pytest.mark.parametrize(
     ("options", "words"),
-    [(ScriptOptions(local="bias, head"), "'head'"), (ScriptOptions(join_options='{"shared": 0}'), "shared_data")],
+    [
+        (ScriptOptions(local="bias, head"), "'head'"),
+        (ScriptOptions(join_options='{"data": {"privat": 1}}'), "did you mean private?"),
+        (ScriptOptions(join_options='{"notice_seconds": -1}'), "--notice-seconds must"),
+    ],
 )
 def test_the_options_reach_join(options: ScriptOptions, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in options.script_environment().items():
         monkeypatch.setenv(name, value)
     with raises_with(SettingError, words):
-        join(nn.Linear(4, 1), None, address="tcp://127.0.0.1:9", local=["bias"])
+        join(nn.Linear(4, 1), None, address="tcp://127.0.0.1:9", tensors=TensorOptions(local=["bias"]))
 
 
 def test_wandb_runs_are_grouped_unless_the_user_has_a_group(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -94,9 +94,9 @@ def test_what_a_key_does_not_allow_is_said_before_anything_connects(
     model = nn.Linear(2, 2)
     given = {"key": key_file, **changed}
     with pytest.raises(SettingError, match=said):
-        join(model, torch.optim.SGD(model.parameters(), lr=1), address=NOBODY, join_timeout_seconds=60, **given)
+        join(model, torch.optim.SGD(model.parameters(), lr=1), address=NOBODY, **given)
     with pytest.raises(SettingError, match=said):
-        Observer(NOBODY, model, join_timeout_seconds=60, **given)
+        Observer(NOBODY, model, **given)
     if "name" not in changed:
         with pytest.raises(SettingError, match=said):
             discover(NOBODY, given.get("run", ""), 60, given["key"])

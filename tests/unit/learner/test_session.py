@@ -9,11 +9,13 @@ import sys
 
 import pytest
 import torch
+from decoupled_diloco import DataOptions
 from decoupled_diloco.common.config import NAME_PATTERN
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net import frames
 from decoupled_diloco.learner.net.discovery import default_name
 from decoupled_diloco.learner.session import join
+from deployment import join_deployed
 from facts import raises_with
 from torch import nn
 
@@ -42,7 +44,7 @@ def test_wrong_arguments_are_found_before_anything_is_connected(
 ) -> None:
     model = nn.Linear(2, 2)
     with raises_with(SettingError, *facts):
-        join(model, torch.optim.SGD(model.parameters(), lr=1), address=address, **more)  # type: ignore[arg-type]
+        join_deployed(model, torch.optim.SGD(model.parameters(), lr=1), address=address, **more)
 
 
 @pytest.mark.parametrize(
@@ -56,12 +58,12 @@ def test_what_no_syncer_would_understand_is_said_here_and_not_waited_for(
     model = nn.Module()
     model.register_parameter(module, nn.Parameter(torch.zeros(3)))
     with pytest.raises(SettingError, match=said):
-        join(
+        join_deployed(
             model,
             torch.optim.SGD(model.parameters(), lr=1),
             address="tcp://127.0.0.1:1",
             run="r",
-            data_hash=data_hash,
+            data=DataOptions(hash=data_hash),
             join_timeout_seconds=1,
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from decoupled_diloco import Job, PeerLost, Session, SettingError, join
+from deployment import join_deployed
 from torch import nn
 
 
@@ -51,4 +52,4 @@ def test_a_broker_is_required_by_default() -> None:
 def test_a_named_broker_must_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DILOCO_BROKER", "tcp://127.0.0.1:9")
     with pytest.raises(PeerLost):
-        join(nn.Linear(4, 1), None, optional=True, join_timeout_seconds=0.3)
+        join_deployed(nn.Linear(4, 1), None, optional=True, join_timeout_seconds=0.3)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -32,8 +33,12 @@ class Counting:
     """A session of a run that is over after three steps."""
 
     def __init__(self) -> None:
-        self.local_steps = self.total_steps = 0
+        self.local_steps = 0
         self.losses: list[float] = []
+
+    @property
+    def adapter(self) -> SimpleNamespace:
+        return SimpleNamespace(total_steps=self.local_steps)
 
     @property
     def progress(self) -> Progress:
@@ -45,7 +50,7 @@ class Counting:
 
     def step(self, tokens: int, loss: float) -> bool:
         assert tokens == TASK.tokens_per_step
-        self.local_steps = self.total_steps = self.local_steps + 1
+        self.local_steps = self.local_steps + 1
         self.losses.append(loss)
         return not self.finished
 

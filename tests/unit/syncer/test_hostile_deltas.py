@@ -96,7 +96,9 @@ def test_honest_deltas_move_the_model_by_their_mean() -> None:
     for update in first_updates:
         steps = update.contributors[0][2]
         sessions = [learner.session for learner in run.learners.values()]
-        assert update.contributors == tuple((each.name, each.incarnation, steps, steps * TOKENS) for each in sessions)
+        assert update.contributors == tuple(
+            (each.name, each.adapter.incarnation, steps, steps * TOKENS) for each in sessions
+        )
         for span in run.store.model.plan.fragments[update.fragment].spans:
             assert torch.allclose(run.updates[update][span.offset : span.stop], torch.tensor(-STEP_SIZE * steps))
     assert not run.rejected

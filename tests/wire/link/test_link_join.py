@@ -14,6 +14,7 @@ from decoupled_diloco.learner.net.connect import await_joined
 from decoupled_diloco.learner.net.link import Link
 from decoupled_diloco.learner.session import join
 from decoupled_diloco.learner.state.mailbox import Joined
+from deployment import join_deployed
 from link_trainer import Model, Trainer, in_thread, once, trainer
 from logged import logged
 from manual_syncer import ManualSyncer, settings
@@ -101,7 +102,7 @@ def test_missing_arguments_come_from_the_environment(
     assert (session.name, session.run) == ("from-outside", "r")
     monkeypatch.setenv("DILOCO_RUN", "other")
     with pytest.raises(PeerLost, match=r"mine.*tcp://127.0.0.1:1.*other"):
-        join(Model(), None, address="tcp://127.0.0.1:1", name="mine", join_timeout_seconds=0.1)
+        join_deployed(Model(), None, address="tcp://127.0.0.1:1", name="mine", join_timeout_seconds=0.1)
     monkeypatch.setenv("DILOCO_KEY", "/missing.key")
     with pytest.raises(SettingError, match=r"/missing\.key"):
         join(Model(), optimizer=None)

@@ -42,7 +42,7 @@ def test_16_bit_parameters_that_never_move_are_named_once(capsys: pytest.Capture
     said = still_after(80, Halves(), 1e-4, capsys)
     assert said.count("\n") == 0
     assert_mentions(said, "1 of 2", "gain", "bfloat16")
-    assert "join(masters=...)" in said
+    assert "TensorOptions(masters=...)" in said
 
 
 @pytest.mark.parametrize("lr", [0.5, 0.0])
