@@ -1,6 +1,6 @@
 """Prepare the site's sources in build/docs-source: the pages, the command reference, and linked files.
 
-Pages link to files such as ../examples/plain.py, so that they also work on a Git host. In the site, each such file
+Pages link to files such as ../examples/fsdp.py, so that they also work on a Git host. In the site, each such file
 becomes a page under repository/.
 """
 

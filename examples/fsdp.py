@@ -21,14 +21,13 @@ def batches():
         yield x, x.square().sum(dim=1, keepdim=True)
 
 
-with decoupled_diloco.join(model, optimizer, leave_on_sigterm=True, loss_should_fall=True) as session:
-    for x, y in batches():
+with decoupled_diloco.join(model, optimizer, loss_should_fall=True) as session:
+    for [(x, y)] in session.steps(batches()):
         loss = nn.functional.mse_loss(model(x), y)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        if not session.step(tokens=len(x), loss=loss):
-            break
+        session.step(tokens=len(x), loss=loss)
 
 torch.manual_seed(0)  # the same test batch on every learner, since all hold the same final weights
 x, y = next(batches())

@@ -16,6 +16,13 @@ tokens = torch.tensor([[IMAGE] * PATCHES + list(NAMES[digit].ljust(5)) for digit
 labels = tokens.masked_fill(tokens == IMAGE, -100)
 training, held_out = torch.arange(len(images)).split(1500)
 
+
+def batches():
+    """Endless batches of indices into the training set."""
+    while True:
+        yield training[torch.randint(len(training), (32,))]
+
+
 size = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 1, "num_attention_heads": 2}
 vision, text = CLIPVisionConfig(image_size=8, patch_size=4, num_channels=1, **size), LlamaConfig(vocab_size=256, **size)
 model = LlavaForConditionalGeneration(
@@ -25,15 +32,13 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=400), loss_should_fall=True) as session:
     torch.manual_seed(session.data_seed)
     schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
-    while True:
-        rows = training[torch.randint(len(training), (32,))]
+    for [rows] in session.steps(batches()):
         loss = model(input_ids=tokens[rows], pixel_values=images[rows], labels=labels[rows]).loss
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
         schedule.step()
-        if not session.step(tokens=tokens[rows].numel(), loss=loss):
-            break
+        session.step(tokens=tokens[rows].numel(), loss=loss)
 
 # A model that ignored the image would be as accurate on shuffled images.
 torch.manual_seed(0)

@@ -33,9 +33,14 @@ def shares(logits):
     return logits.topk(2).indices.flatten().bincount(minlength=EXPERTS) / (2 * len(logits))
 
 
-def forward(model, text, count):
-    """Return the next-byte loss and the model's output on `count` random windows of `text`."""
-    windows = text.unfold(0, LENGTH + 1, 1)[torch.randint(len(text) - LENGTH, (count,))].long().to(device)
+def batches(text, count):
+    """Endless batches of `count` random windows of `text`."""
+    while True:
+        yield text.unfold(0, LENGTH + 1, 1)[torch.randint(len(text) - LENGTH, (count,))].long().to(device)
+
+
+def forward(model, windows):
+    """Return the next-byte loss and the model's output."""
     output = model(windows[:, :-1], output_router_logits=True)
     return cross_entropy(output.logits.flatten(0, 1), windows[:, 1:].flatten()), output
 
@@ -47,19 +52,18 @@ if __name__ == "__main__":
     with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=300), loss_should_fall=True) as session:
         torch.manual_seed(session.data_seed)
         schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
-        while True:
-            loss, output = forward(model, training, 8)
+        for [windows] in session.steps(batches(training, 8)):
+            loss, output = forward(model, windows)
             optimizer.zero_grad()
             # Each learner balances the experts on its own batch. An expert without tokens needs no special handling.
             (loss + BALANCING_WEIGHT * balancing_loss(output.router_logits)).backward()
             optimizer.step()
             schedule.step()
-            if not session.step(tokens=8 * LENGTH, loss=loss):
-                break
+            session.step(tokens=8 * LENGTH, loss=loss)
 
     torch.manual_seed(0)
     with torch.no_grad():
-        loss, output = forward(model.eval(), held_out, 128)
+        loss, output = forward(model.eval(), next(batches(held_out, 128)))
     print(f"held-out loss {loss:.3f}")
     for layer, logits in enumerate(output.router_logits):
         print(f"layer {layer} expert shares", *(f"{share:.3f}" for share in shares(logits)))

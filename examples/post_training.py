@@ -21,6 +21,11 @@ def encode(name, summary):
     return tokens[:LENGTH], labels[1 : LENGTH + 1]
 
 
+def batches(rows):
+    while True:
+        yield rows[torch.randint(len(rows), (8,))]
+
+
 def forward(rows):
     inputs, targets = rows.to(device).unbind(1)
     output = model(inputs, output_router_logits=True)
@@ -38,13 +43,11 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 with decoupled_diloco.join(model, optimizer, job=decoupled_diloco.Job(steps=100), loss_should_fall=True) as session:
     torch.manual_seed(session.data_seed)
     schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
-    while True:
-        batch = training[torch.randint(len(training), (8,))]
+    for [batch] in session.steps(batches(training)):
         loss, balancing = forward(batch)
         optimizer.zero_grad()
         (loss + BALANCING_WEIGHT * balancing).backward()
         optimizer.step()
         schedule.step()
-        if not session.step(tokens=int((batch[:, 1] != IGNORED).sum()), loss=loss):
-            break
+        session.step(tokens=int((batch[:, 1] != IGNORED).sum()), loss=loss)
 print(f"fine-tuned loss {forward(held_out)[0].item():.3f}")

@@ -24,21 +24,24 @@ with torch.no_grad():
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 
-def loss_of_batch():
-    """The model learns to count from any number."""
-    tokens = (torch.randint(0, 1000, (8, 1)) + torch.arange(33)).to(device)
+def batches():
+    """Endless rows of tokens: the model learns to count from any number."""
+    while True:
+        yield (torch.randint(0, 1000, (8, 1)) + torch.arange(33)).to(device)
+
+
+def loss_of(tokens):
     return nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
 
 
 with decoupled_diloco.join(model, optimizer, loss_should_fall=True) as session:
-    while True:
-        loss = loss_of_batch()
+    for [tokens] in session.steps(batches()):
+        loss = loss_of(tokens)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        if not session.step(tokens=8 * 32, loss=loss):
-            break
+        session.step(tokens=8 * 32, loss=loss)
 
 torch.manual_seed(0)  # the same test batch on every learner
-print(f"{session.name}: loss {loss_of_batch().item():.2f}")
+print(f"{session.name}: loss {loss_of(next(batches())).item():.2f}")
 dist.destroy_process_group()

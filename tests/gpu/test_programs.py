@@ -52,11 +52,15 @@ def test_the_built_in_task(tmp_path: Path) -> None:
     assert has_learned(up(tmp_path, "--steps", "120", *small), 0.75)
 
 
-@pytest.mark.parametrize("example", ["quickstart", "plain", "accumulation", "scaler", "masters", "optimizers"])
+@pytest.mark.parametrize(
+    "example",
+    ["quickstart", "accumulation", "masters", "variants --scheduler", "variants --f16", "variants --two-optimizers"],
+)
 def test_a_training_loop(tmp_path: Path, example: str) -> None:
-    if (example, MODE) == ("scaler", "mps"):
+    if (example, MODE) == ("variants --f16", "mps"):
         pytest.skip("GradScaler uses float64 on every device that is named cuda")
-    up(tmp_path, "--steps", "48", "--", sys.executable, str(EXAMPLES / f"{example}.py"))
+    name, *options = example.split()
+    up(tmp_path, "--steps", "48", "--", sys.executable, str(EXAMPLES / f"{name}.py"), *options)
 
 
 def test_fsdp2(tmp_path: Path) -> None:
@@ -126,4 +130,4 @@ def test_torchtitan(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(bool(MODE), reason="torch.compile generates Triton kernels, which only a real GPU can run")
 def test_a_compiled_model(tmp_path: Path) -> None:
-    up(tmp_path, "--steps", "48", "--", sys.executable, str(EXAMPLES / "compiled.py"))
+    up(tmp_path, "--steps", "48", "--", sys.executable, str(EXAMPLES / "variants.py"), "--compile")

@@ -26,7 +26,7 @@ KILLED = """
             if dist.get_rank():
                 os.kill(os.getpid(), 9)
 """
-STEP = "        if not session.step("
+STEP = "        session.step("
 
 
 def test_meshes_train_together_and_one_that_loses_a_process_joins_again(tmp_path: Path) -> None:

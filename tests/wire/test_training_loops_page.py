@@ -17,16 +17,18 @@ from waiting import wait_for
 PAGE = (Path(__file__).parents[2] / "docs" / "train" / "training-loop.md").read_text("utf-8")
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCRIPTS = set(re.findall(r"examples/(\w+)\.py", PAGE))
-NEED_A_COMPILER = {"compiled"}
+VARIANTS = {"variants --scheduler", "variants --f16", "variants --two-optimizers"}
 NEED_THEIR_OWN_RUN = {"quickstart", "epochs", "resume"}
 
 
 def execute(name: str, run: SyncerRun, into: dict[str, dict[str, Any]]) -> None:
     """Run a script; its variables are in `into` afterwards."""
     variables: dict[str, Any] = {"__name__": "__main__"}
-    script = EXAMPLES / f"{name}.py"
+    stem, *options = name.split()
+    script = EXAMPLES / f"{stem}.py"
+    source = script.read_text("utf-8").replace("parse_args()", f"parse_args({options})")  # threads share sys.argv
     try:
-        exec(compile(script.read_text("utf-8"), script, "exec"), variables)  # noqa: S102 runpy is not thread-safe
+        exec(compile(source, script, "exec"), variables)  # noqa: S102 runpy is not thread-safe
         into[name] = variables
     except BaseException as failure:  # noqa: BLE001 raised at the end of the run
         run.failure.append(failure)
@@ -50,12 +52,12 @@ def learners(place: Path, monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[
 def test_learners_with_five_kinds_of_loop_end_with_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    names = sorted(SCRIPTS - NEED_THEIR_OWN_RUN - NEED_A_COMPILER)
+    names = sorted((SCRIPTS - NEED_THEIR_OWN_RUN - {"variants"}) | VARIANTS)
     found = learners(tmp_path, monkeypatch, *names)
     assert len(found) == 5
     sessions = [variables["session"] for variables in found.values()]
     assert len({session.data_seed for session in sessions}) == 5
-    final = found["plain"]["model"].state_dict()
+    final = found["variants --scheduler"]["model"].state_dict()
     for name, variables in found.items():
         session, model = variables["session"], variables["model"]
         assert session.finished, name
@@ -67,6 +69,6 @@ def test_learners_with_five_kinds_of_loop_end_with_the_same_model(
 @pytest.mark.tools
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch, when its compiler is imported
 def test_a_compiled_model_trains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    session = learners(tmp_path, monkeypatch, "compiled")["compiled"]["session"]
+    session = learners(tmp_path, monkeypatch, "variants --compile")["variants --compile"]["session"]
     assert session.finished
     assert session.local_steps > 0
