@@ -442,7 +442,7 @@ def orphaned(folder: str) -> tuple[str, dict[str, Tensor]]:
     model = sharded(Model(), "fsdp")
     with run() as (address, syncer):
         session = join_deployed(
-            model, None, address=address, name="me", directory=folder, orphan_timeout_seconds=ORPHAN_SECONDS
+            model, None, address=address, name="me", directory=Path(folder), orphan_timeout_seconds=ORPHAN_SECONDS
         )
         published = state_of(model)
         if syncer:

@@ -56,7 +56,8 @@ def test_join_options_override_the_environment_and_the_defaults(monkeypatch: pyt
     monkeypatch.setenv("DILOCO_JOIN_TIMEOUT_SECONDS", "5")
     monkeypatch.setenv("DILOCO_ORPHAN_TIMEOUT_SECONDS", "")
     monkeypatch.setenv("DILOCO_NOTICE_SECONDS", "7")
-    monkeypatch.setenv(JOIN_OPTIONS_VARIABLE, '{"notice_seconds": 0, "tape": "tapes"}')
+    monkeypatch.setenv("DILOCO_TAPE", "tapes")
+    monkeypatch.setenv(JOIN_OPTIONS_VARIABLE, '{"notice_seconds": 0}')
     assert deployment_settings() == {
         "join_timeout_seconds": 5,
         "orphan_timeout_seconds": 600,
