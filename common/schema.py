@@ -9,6 +9,7 @@ Values are validated when they are parsed, and not when a record is constructed.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import repeat
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -73,23 +74,24 @@ def parse(fields: object, kind: type[Parsed], reason: str) -> Parsed:
     """
     try:
         parsed = msgspec.convert(fields, kind)
-        _validate([parsed])
+        _validate([(kind.__name__, parsed)])
     except (msgspec.ValidationError, ValueError) as error:
         raise Malformed(reason, f"{kind.__name__}: {error}"[:200]) from None
     return parsed
 
 
-def _validate(values: Iterable[Any]) -> None:
+def _validate(fields: Iterable[tuple[str, Any]]) -> None:
     """Apply the rules that msgspec has no constraint for. Plain maps hold settings, which validate themselves."""
-    for value in values:
+    for name, value in fields:
         kind = type(value)
         if kind is int or kind is float:  # most values, so they skip the slower tests
             continue
         if kind is str:
             if not value.isprintable():
-                raise ValueError(f"the text {value[:40]!r} is not printable")
+                raise ValueError(f"{name} must be printable text")
         elif kind is tuple:
-            _validate(value)
+            _validate(zip(repeat(name), value))
         elif isinstance(value, Validated):
-            _validate(msgspec.structs.astuple(value) if isinstance(value, Record) else vars(value).values())
+            own_fields = msgspec.structs.asdict(value) if isinstance(value, Record) else vars(value)
+            _validate(own_fields.items())
             value.validate()
