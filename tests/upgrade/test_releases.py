@@ -1,0 +1,89 @@
+"""This version resumes the runs, and decodes the messages, that each earlier release has recorded."""
+
+from __future__ import annotations
+
+import sys
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+import upgrade_script
+from decoupled_diloco.common.errors import ProtocolMismatch
+from decoupled_diloco.common.net.frames import decode, encode, unpack_layout
+from decoupled_diloco.common.net.messages import PROTOCOL, Hello
+from decoupled_diloco.common.run.folder import RunFolder
+from record_release import RELEASES, RUNS
+from run import Process
+from stored_fields import current_records
+from upgrade_script import ROWS, STEPS, logged_steps
+
+each_release = pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda path: path.name)
+
+
+def unpack_run(release: Path, ending: str, place: Path) -> RunFolder:
+    with tarfile.open(release / f"{ending}.tar.gz") as archive:
+        archive.extractall(place, filter="data")
+    return RunFolder(place / "runs/it")
+
+
+def assert_kept(recorded: Any, rewritten: Any, path: str) -> None:
+    """Assert that each recorded field has survived. A renamed one would otherwise take its default in silence."""
+    if isinstance(recorded, dict):
+        for name, value in recorded.items():
+            assert name in rewritten, f"{path}.{name} is no longer read"
+            assert_kept(value, rewritten[name], f"{path}.{name}")
+    elif isinstance(recorded, list):
+        for old, new in zip(recorded, rewritten, strict=True):
+            assert_kept(old, new, f"{path}[]")
+    else:
+        assert rewritten == recorded, path
+
+
+@each_release
+@pytest.mark.parametrize("ending", RUNS)
+def test_a_recorded_run_resumes_with_its_model_step_schedule_and_data(
+    release: Path, ending: str, tmp_path: Path
+) -> None:
+    folder = unpack_run(release, ending, tmp_path / "before")
+    command = [sys.executable, upgrade_script.__file__, RUNS[ending]]
+    with Process(tmp_path, "up", "--resume", str(folder.path), "--learners=1", "--no-dashboard", "--", *command) as up:
+        assert up.wait(300) == 0, up.output[-3000:]
+    before = logged_steps(tmp_path / "before")
+    after = logged_steps(tmp_path)
+
+    # A kill loses the steps since the last merge.
+    lost_steps = 2 if ending == "paused" else 12
+    assert after[0]["step"] == pytest.approx(before[-1]["step"], abs=lost_steps)
+    warm = after[30]  # a new optimizer warms up first
+    assert warm["rate"] == pytest.approx(before[-1]["rate"] - 31 / STEPS, abs=lost_steps / STEPS)
+    assert after[0]["loss"] < before[len(before) // 2]["loss"]
+    assert after[-1]["rate"] < 0.05
+    rows = [row for step in before + after for row in step["rows"]]
+    assert set(rows) == set(range(ROWS))
+    assert len(rows) <= ROWS * (1 + lost_steps / STEPS)
+    assert folder.summary()["state"] == "finished"
+
+
+@each_release
+def test_recorded_messages_keep_every_field_or_report_their_protocol(release: Path) -> None:
+    for frames in msgpack.unpackb((release / "messages.msgpack").read_bytes()):
+        header = msgpack.unpackb(frames[1])
+        if header["protocol"] != PROTOCOL:
+            with pytest.raises(ProtocolMismatch):
+                decode(frames)
+            continue
+        message = decode(frames)
+        assert_kept(header, msgpack.unpackb(encode(message)[1]), message.KIND)
+        if isinstance(message, Hello):
+            assert unpack_layout(message.payload).fingerprint == message.fingerprint
+
+
+@each_release
+def test_stored_fields_keep_their_names_and_new_ones_are_optional(release: Path) -> None:
+    """A renamed field would silently take its default in every resumed run."""
+    current = current_records()
+    for path, *released in map(str.split, (release / "stored_fields.txt").read_text().splitlines()):
+        assert set(released) <= {field.encode_name for field in current[path]}, path
+        assert {field.encode_name for field in current[path] if field.required} <= set(released), path
