@@ -246,7 +246,7 @@ tapes: setup
 
 # Record a release's runs and messages, which all later versions are tested against.
 upgrade-fixtures: setup
-	$(BIN)/python tests/support/record_release.py
+	$(BIN)/python tests/support/record_release.py $(or $(VERSION),$(error name the release, as in VERSION=0.8.0))
 
 clean:           ## remove .venv, build files and caches
 	rm -rf $(VENV) build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

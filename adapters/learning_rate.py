@@ -98,7 +98,7 @@ class RateWatch:
     Args:
         scheduler: The script's scheduler.
         period: Optimizer steps per step of the scheduler.
-        ramp: The `Session.ramp` that the current rates include.
+        ramp: The `session.adapter.ramp` that the current rates include.
     """
 
     def __init__(self, scheduler: Any, period: float, ramp: float) -> None:

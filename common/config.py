@@ -83,6 +83,8 @@ MAX_LAG = 2
 does little harm, while discarding it wastes work."""
 SILENT_HEARTBEATS = 3
 """A peer is considered lost after this many heartbeat intervals of silence."""
+RETURN_SECONDS = 30.0
+"""The end of a run waits for a lost learner until it has been silent for this long."""
 DERIVED = ("model_commit", "model_signature", "start_step", "shares_job")
 """Settings without an option: they are derived from --model, from --init, or from the first learner's script."""
 LAB_ONLY = ("gamma", "weighting")
@@ -606,7 +608,7 @@ class SyncerConfig(Settings):
     """Seconds to wait for open rounds when stopping."""
     dismiss_seconds: float = 30.0
     """Seconds to wait for dismissed learners to leave, counted from the latest chunk of their last deltas."""
-    drain_seconds: float = 30.0
+    drain_seconds: float = RETURN_SECONDS
     """Seconds of silence after which a finished run stops waiting for a learner to leave. The exit code is still 0."""
     drain_most_seconds: float = 600.0
     """Maximum seconds to serve a finished run once its learners have downloaded the final model."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import repeat
+from numbers import Integral, Real
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -56,6 +57,22 @@ class Record(msgspec.Struct, Validated, frozen=True):
     def replace(self, **changes: Any) -> Self:
         """Return a copy with the given fields changed."""
         return msgspec.structs.replace(self, **changes)
+
+
+def to_builtins(value: object) -> Any:
+    """Convert records to plain maps, for msgpack or JSON. Raises TypeError for a value of an unsupported type."""
+    return msgspec.to_builtins(value, enc_hook=_plain_scalar)
+
+
+def _plain_scalar(value: object) -> object:
+    """Convert a scalar from a user's code, such as NumPy's, because msgspec accepts only the exact built-in types."""
+    if isinstance(value, Integral):
+        return int(value)
+    if isinstance(value, Real):
+        return float(value)
+    if isinstance(value, str):
+        return str(value)
+    raise TypeError(f"cannot serialize a {type(value).__name__}")
 
 
 Parsed = TypeVar("Parsed", bound=Validated)

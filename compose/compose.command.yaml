@@ -17,7 +17,6 @@ services:
       DILOCO_PRIVATE_DATA:
       DILOCO_LOCAL:
       DILOCO_JOIN_OPTIONS:
-      DILOCO_NOTICE_SECONDS:
       OMP_NUM_THREADS: ${DILOCO_THREADS:-1}
       HF_HOME: /results/.huggingface # the home directory is in memory, and the replicas share these downloads
       HF_TOKEN:

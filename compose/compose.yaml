@@ -217,6 +217,7 @@ services:
       DILOCO_DEVICE:
       DILOCO_SHARE_MODEL: "true" # with the user's own syncer
       DILOCO_SAVE_MODEL: "false" # the syncer saves it in the same volume
+      DILOCO_NOTICE_SECONDS:
       DILOCO_ORPHAN_TIMEOUT_SECONDS:
     volumes:
       - failures:/failures

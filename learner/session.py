@@ -965,9 +965,8 @@ class Session:
 
     def _settle_sigterm(self) -> None:
         """Restore the SIGTERM handler if the run has finished. Raise SystemExit if a signal or a stop requires it."""
-        if (
-            self._boundaries.run_stopped and not self._sigterm.leave_on_sigterm
-        ):  # the script would take False as finished
+        # The script would take a False from step() to mean that the run has finished.
+        if self._boundaries.run_stopped and not self._sigterm.leave_on_sigterm:
             self.close()
             raise SystemExit(RunStopped.exit_code)
         is_signaled = self.preempted

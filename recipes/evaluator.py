@@ -172,7 +172,7 @@ class Evaluator:
         With the fragments' `versions`, the result competes for the best checkpoint.
         """
         before = time.process_time()
-        loss = self._task.evaluate(self._model, part, size, self._seed)
+        loss = float(self._task.evaluate(self._model, part, size, self._seed))
         row = EvaluationRow(
             seconds=round(self._clock() - self._start, 3),
             t=t,

@@ -577,16 +577,20 @@ class Syncer:
     def _flush_log(self, core: SyncerCore) -> str:
         """Log and publish the remaining merges. Returns an error message, or '' on success.
 
-        Like the final checkpoint, a write has no deadline unless it is failing. Abandoning it is safe, because it has
-        not been published.
+        Like the final checkpoint, a write is abandoned only if it is failing. That is safe, because it has not been
+        published. If it stalls, the lease expires.
         """
-        deadline = Deadline(core.store.payload_bytes["model_bytes"])
+        model_bytes = core.store.payload_bytes["model_bytes"]
+        deadline = Deadline(model_bytes)
         writing = Wait("writing its log", deadline.has_passed, Silence(SLOW_SAVE_SECONDS))
         self._lease.busy(deadline.has_passed)
         self._take_merged(core)
         self._carry_out(core)
         while core.wal.is_writing:
+            position = core.wal.position
             self._take_logged(core, SAVED_SECONDS)
+            if core.wal.position > position:
+                deadline.postpone(model_bytes)
             seconds = self.clock.now() - core.wal.began_at
             patience = self.config.stop_seconds if self._stop_requested else PATIENCE_SECONDS
             if core.health.storage_problem and seconds >= patience:

@@ -14,11 +14,10 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgpack
-import msgspec
 
 from ..config import CHUNK_BYTES, MAX_FRAGMENTS, MAX_TENSORS, MESSAGE_BYTES
 from ..errors import Malformed, ProtocolMismatch
-from ..schema import parse
+from ..schema import parse, to_builtins
 from ..tensors.fragments import Layout, TensorSpec
 from ..version import __version__
 from .messages import MAX_CALLS, MESSAGES, PROTOCOL, Chunked, Message, Upload
@@ -122,7 +121,7 @@ def _decode(frames: Sequence[bytes | memoryview]) -> Message:
 
 def pack(value: object) -> bytes:
     """Serialize a value as msgpack, with each record as a map."""
-    packed: bytes = msgpack.packb(value, default=msgspec.to_builtins)
+    packed: bytes = msgpack.packb(value, default=to_builtins)
     return packed
 
 
@@ -174,7 +173,7 @@ NAMED_IN_CALL_BYTES = 96
 NAMED_IN_UPDATE_BYTES = 72
 """Upper bounds of encoded sizes, for computing how many learners fit into a message. A Call takes CALL_BYTES, plus
 NAMED_IN_CALL_BYTES for each learner that it lists. An Update takes NAMED_IN_UPDATE_BYTES for each contributor."""
-ASSIGNMENT_BYTES = 512
+ASSIGNMENT_BYTES = 576
 """Upper bound of the bytes that one learner's `Assignment` takes in a syncer's heartbeat, if it has one reader."""
 
 
@@ -244,7 +243,6 @@ def _layout_rows(payload: bytes | memoryview) -> Iterator[object]:
         max_ext_len=0,
         max_bin_len=0,
         max_map_len=MAX_FIELDS,
-        object_pairs_hook=_map_of_unique_keys,
         max_str_len=LAYOUT_ROW_BYTES,
         max_array_len=MAX_NAMES,
     )

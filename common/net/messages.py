@@ -103,7 +103,7 @@ MetricName = Annotated[str, matching(METRIC_NAME.pattern)]
 MetricValue = Annotated[float, Meta(ge=-MAX_METRIC_VALUE, le=MAX_METRIC_VALUE)]
 MetricRow = tuple[MetricName, Count, MetricValue | None]
 """One value from session.log(): (name, global step, value). The value is None if it is not finite."""
-EvaluationRow = tuple[MetricName, Count, MetricValue, PerFragment[Count]]
+ReportedEvaluation = tuple[MetricName, Count, MetricValue, PerFragment[Count]]
 """One evaluation result: (metric name, global step, loss, version of each fragment of the evaluated model)."""
 Who = tuple[Name, PositiveCount]
 """Identifies one session of a learner or observer: (name, incarnation). The incarnation is a random session ID."""
@@ -459,7 +459,7 @@ class Metrics(Identified, kind="metrics"):
     upload: Count = 0
     """Sequence number of the newest item, which the Receipt echoes to acknowledge it."""
     values: Annotated[tuple[MetricRow, ...], Meta(max_length=MAX_METRIC_NAMES)]
-    evaluations: Annotated[tuple[EvaluationRow, ...], Meta(max_length=2)] = ()
+    evaluations: Annotated[tuple[ReportedEvaluation, ...], Meta(max_length=2)] = ()
     """The learner's lowest and latest evaluation losses, and the models that they belong to."""
     warnings: Annotated[tuple[WarningRow, ...], Meta(max_length=len(LEARNER_WARNINGS))] = ()
     """The kind and the message of each warning that bears on the final model."""

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ..errors import SettingError
-from ..schema import Record
+from ..schema import Record, to_builtins
 
 FORMAT = 19
 """The format that this version writes. Increase it only for a change that an older reader must not ignore."""
@@ -31,7 +31,7 @@ class Versioned(Record, frozen=True, kw_only=True):
 
 def encode(record: object) -> bytes:
     # msgspec.json would write NaN and infinity as null, and reject file names that are not valid UTF-8.
-    return json.dumps(msgspec.to_builtins(record), separators=(",", ":")).encode()
+    return json.dumps(to_builtins(record), separators=(",", ":")).encode()
 
 
 def decode(data: bytes | memoryview, kind: type[T]) -> T:
@@ -59,8 +59,13 @@ def decode_versioned(data: bytes | memoryview, kind: type[T], source: str) -> T:
 
 def require_format(found: int, source: str) -> None:
     """Raise SettingError if this version cannot read the format of the file or folder `source`."""
-    if not OLDEST_FORMAT <= found <= FORMAT:
-        raise SettingError(
-            f"{source} has format {found}, but this version of the package reads format {FORMAT}; use the version "
-            "that wrote it to finish the run, or to export its model for a new run (see docs/operate/upgrade.md)"
-        )
+    if OLDEST_FORMAT <= found <= FORMAT:
+        return
+    if found > FORMAT:
+        remedy = "install the version that wrote it, or a later one"
+    else:
+        remedy = "use the version that wrote it to finish the run, or to export its model for a new run"
+    raise SettingError(
+        f"{source} has format {found}, but this version of the package reads format {FORMAT}; {remedy} "
+        "(see docs/operate/upgrade.md)"
+    )

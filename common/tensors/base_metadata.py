@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from ..schema import to_builtins
 from .fragments import QUANTIZATION_STATE, Layout
 
 PROVENANCE_KEYS = ("base", "base_revision", "adapter_config", "model_config", "local")
@@ -18,5 +19,5 @@ def base_metadata(layout: Layout) -> dict[str, str]:
     metadata = {key: value for key in PROVENANCE_KEYS if (value := getattr(layout.provenance, key))}
     if layout.base:
         missing = [name for spec in layout.base for name in (spec.name, *spec.tied) if QUANTIZATION_STATE not in name]
-        metadata |= {"missing": json.dumps(missing), "base_layout": json.dumps(Layout(layout.base).to_wire())}
+        metadata |= {"missing": json.dumps(missing), "base_layout": json.dumps(to_builtins(layout.base))}
     return metadata

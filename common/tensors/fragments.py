@@ -14,12 +14,11 @@ from functools import cached_property
 from itertools import zip_longest
 from typing import Annotated, Any, Literal
 
-import msgspec
 from msgspec import Meta
 
 from ..config import MAX_TENSORS
 from ..errors import Malformed
-from ..schema import Digest, Proportion, Validated, parse
+from ..schema import Digest, Proportion, Validated
 from .base_digest import BaseDigest
 
 ALIGN = 128
@@ -244,17 +243,6 @@ class Layout:
         """Return the name of the first base tensor whose values differ between the layouts, or '' if none does."""
         digests = {t.name: t.digest for t in other.base}
         return next((t.name for t in self.base if t.name in digests and not t.has_values(digests[t.name])), "")
-
-    def to_wire(self) -> list[dict[str, Any]]:
-        """Return one plain map for each tensor."""
-        return [msgspec.to_builtins(tensor) for tensor in self.tensors]
-
-    @staticmethod
-    def from_wire(rows: object) -> Layout:
-        """Parse the result of to_wire(). Raise Malformed if any value is invalid."""
-        if not isinstance(rows, list) or not rows:
-            raise Malformed("layout", "not a list of tensors")
-        return Layout.of_tensors(tuple(parse(row, TensorSpec, "layout") for row in rows))
 
     @staticmethod
     def of_tensors(tensors: tuple[TensorSpec, ...]) -> Layout:

@@ -42,7 +42,7 @@ learner:
   # GPUs per learner, and their resource name, such as amd.com/gpu or nvidia.com/mig-1g.10gb.
   gpus: 0
   gpuResource: nvidia.com/gpu
-  # At most the preemption notice of your nodes. The built-in learner uploads its unmerged work for 5 s less.
+  # At most the preemption notice of your nodes. A learner uploads its unmerged work for 5 s less.
   terminationGracePeriodSeconds: 30
   # How often each learner is replaced after a failure. Evictions do not count.
   backoffLimit: 10

@@ -163,10 +163,13 @@ class SyncerContact:
         silence = f"no heartbeat of run {self._me.run} has arrived from {self._config.broker} for {seconds:.0f} s{why}"
         if self._me.role != "learner":
             return f"{silence}; the observed model stays at its latest version until heartbeats resume"
-        silence += self._final_model_hint(seconds)
+        if hint := self._final_model_hint(seconds):
+            silence += f"{hint}. If it has not finished,"
+        else:
+            silence += ";"
         limit = self._config.orphan_timeout_seconds
         return (
-            f"{silence}; {self._me.name} continues training and sends its work once heartbeats resume, or saves the "
+            f"{silence} {self._me.name} continues training and sends its work once heartbeats resume, or saves the "
             f"global model and exits after {limit:g} s; before then, restore the network, the broker or the syncer. If "
             "the run's storage is lost, wait for that file: a new run can continue from it with --init"
         )

@@ -16,8 +16,8 @@ from ...common.net.messages import (
     MAX_METRIC_VALUE,
     METRIC_CHARACTERS,
     METRIC_NAME,
-    EvaluationRow,
     MetricRow,
+    ReportedEvaluation,
     RowSample,
 )
 from ...common.run.evaluation import is_evaluation_loss
@@ -39,7 +39,7 @@ class PendingMetrics:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._rows: dict[str, tuple[int, MetricRow]] = {}
-        self._evaluations: dict[int, EvaluationRow] = {}
+        self._evaluations: dict[int, ReportedEvaluation] = {}
         self._warnings: dict[str, tuple[int, str]] = {}
         self._row_sample: tuple[int, RowSample | None] = 0, None
         self._count = self._confirmed = 0
@@ -131,7 +131,7 @@ class PendingMetrics:
                 self._store_evaluation((name, step, value, versions))
             return True
 
-    def _store_evaluation(self, row: EvaluationRow) -> None:
+    def _store_evaluation(self, row: ReportedEvaluation) -> None:
         if any(name != row[0] for name, *_ in self._evaluations.values()):
             return  # only the first kind of loss counts: a later test loss is on different data
         rows = self._evaluations | {self._count: row}

@@ -11,12 +11,11 @@ import math
 from dataclasses import dataclass, field
 from typing import Literal
 
+from ...common.config import RETURN_SECONDS
 from ...common.net.messages import Who
 from ...common.schema import Record
 from .membership import Member, Membership
 
-RETURN_SECONDS = 30.0
-"""The last rounds wait for a lost learner until it has been silent for this long."""
 DRAIN_SECONDS = 30.0
 DRAIN_ATTEMPTS = 4
 """At the end of a run, a fragment's final round stops waiting for a quorum of deltas after DRAIN_SECONDS, or after

@@ -51,8 +51,8 @@ class LifetimeCounters:
     ended: dict[str, dict[str, int | float]] = field(default_factory=dict)
     """The sums over each learner's earlier processes."""
     latest: dict[str, dict[str, int | float]] = field(default_factory=dict)
+    """The counters of each learner's latest process."""
     incarnations: dict[str, int] = field(default_factory=dict)
-    """The counters of each learner's latest process, and its incarnation."""
 
     def report(self, heartbeat: LearnerHeartbeat) -> None:
         """Record a heartbeat's counters. A new incarnation implies that the previous one has exited."""

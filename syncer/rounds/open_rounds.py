@@ -11,13 +11,13 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from ...common.config import MAX_LAG
+from ...common.config import MAX_LAG, RETURN_SECONDS
 from ...common.errors import Diverged
 from ...common.net.frames import most_calls
 from ...common.net.messages import Who
 from .accounts import Accounts
 from .clock import Clock
-from .ending import RETURN_SECONDS, Ending
+from .ending import Ending
 from .grace import OUTAGE_SECONDS, Latencies, grace_seconds
 from .last_deltas import HeldLastDeltas
 from .lead_times import RoundPlan

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from ...common.errors import Malformed, SettingError
 from ...common.files import replacing
+from ...common.log import get_logger
 from ...common.schema import parse
 from ...common.tensors.base_metadata import PROVENANCE_KEYS, base_metadata
 from ...common.tensors.digests import base_digest
@@ -87,6 +88,11 @@ def read_base(path: Path) -> Layout:
         tensors = tuple(parse(row, TensorSpec, "layout") for row in json.loads(metadata.get("base_layout", "[]")))
     except (OSError, SafetensorError, Malformed, ValueError, TypeError) as error:
         raise SettingError(f"cannot read {path}: {error}") from error
+    if "missing" in metadata and not tensors:
+        message = (
+            f"{path} does not identify its base model; check that the learners load the one that it was trained on"
+        )
+        get_logger("syncer").warning("base_not_checked", message=message)
     return Layout(tensors, Provenance(**{key: metadata.get(key, "") for key in PROVENANCE_KEYS}))
 
 

@@ -149,17 +149,15 @@ class CheckpointWriter:
             with self._changed:
                 self._events.append(Event("best_not_kept", {"message": message}, is_warning=True))
 
-    def _save(self, job: Save) -> tuple[int, int]:
-        save = partial(self._checkpoints.save, job.snapshot, job.bookkeeping)
-        return patiently(save) if self._closing else save()  # the last checkpoint gets no later retry
-
     def _write(self, job: Save) -> None:
         began = time.monotonic()
         number = 0
         size = 0
         error = ""
+        is_last_attempt = self._closing  # an attempt that began before close() is still retried
+        save = partial(self._checkpoints.save, job.snapshot, job.bookkeeping)
         try:
-            number, size = self._save(job)
+            number, size = patiently(save) if is_last_attempt else save()
         except Exception as failure:  # noqa: BLE001 training continues, and the failure is reported
             error = _described(failure)
         now = time.monotonic()
@@ -174,7 +172,7 @@ class CheckpointWriter:
                     self._add_event("checkpoint_failed", step=job.t, error=error)
                 self.failures += 1
                 self._failures_in_a_row += 1
-                if self._job is None and not self._closing:
+                if self._job is None and not is_last_attempt:
                     pause = min(self._retry_seconds * 2 ** min(failed, 10), RETRY_LIMIT_SECONDS)
                     self._job = job
                     self._not_before = now + pause

@@ -119,6 +119,7 @@ def test_an_object_store_replaces_the_claim() -> None:
 def test_large_numbers_in_a_command_stay_integers() -> None:
     job = render(values="learner: {command: [python, train.py, --steps, 1000000]}")["Job/learner"]
     assert pod(job)["containers"][0]["args"][-2:] == ["--steps", "1000000"]
+    assert options(job)["notice_seconds"] == 25
 
 
 def test_each_run_of_a_release_has_its_own_keys() -> None:

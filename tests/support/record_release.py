@@ -1,4 +1,4 @@
-"""Record the upgrade fixtures of a release: `python record_release.py [VERSION]`, or `make upgrade-fixtures`."""
+"""Record the upgrade fixtures of a release: `python record_release.py VERSION`."""
 
 from __future__ import annotations
 
@@ -19,9 +19,8 @@ from decoupled_diloco.common.net.frames import encode, split
 from decoupled_diloco.common.net.messages import MESSAGES, DataChunk, Notice, Ping, Stop
 from decoupled_diloco.common.net.sockets import Address
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.common.version import __version__
 from run import Process, wait_until_ended
-from stored_fields import current_records
+from stored_fields import current_records, spelled
 from transport import free_port
 from upgrade_script import STEPS, logged_steps
 from waiting import wait_for
@@ -83,9 +82,9 @@ def _portable(file: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return None if is_output or Path(file.name).name in MACHINE_FILES else file
 
 
-def main(scratch: Path, version: str = __version__) -> None:
+def main(scratch: Path, version: str) -> None:
     if (RELEASES / version).exists():
-        sys.exit(f"the fixtures of {version} exist, and are never recorded again; raise the package's version first")
+        sys.exit(f"the fixtures of {version} exist, and are never recorded again")
     release = scratch / version
     release.mkdir()
     messages = [list(map(bytes, encode(each))) for each in RARE_MESSAGES]
@@ -98,10 +97,10 @@ def main(scratch: Path, version: str = __version__) -> None:
     (release / "messages.msgpack").write_bytes(msgpack.packb(messages))
     with (release / "stored_fields.txt").open("w") as listing:
         for path, fields in current_records().items():
-            print(path, *(field.encode_name for field in fields), file=listing)
+            print(path, *(spelled(field, path) for field in fields), file=listing)
     shutil.copytree(release, RELEASES / version)
 
 
 if __name__ == "__main__":
     with TemporaryDirectory() as temporary:
-        main(Path(temporary), *sys.argv[1:])
+        main(Path(temporary), sys.argv[1])

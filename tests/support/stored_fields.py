@@ -47,3 +47,9 @@ def records_in(kind: object, path: str) -> Iterator[tuple[str, tuple[inspect.Fie
 
 def current_records() -> dict[str, tuple[inspect.Field, ...]]:
     return dict(each for name, kind in DOCUMENTS.items() for each in records_in(inspect.type_info(kind), name))
+
+
+def spelled(field: inspect.Field, path: str) -> str:
+    """Return a field's name and its numeric default. A setting's default may change, because runs store every one."""
+    has_fixed_default = isinstance(field.default, int | float) and not path.startswith("settings.")
+    return f"{field.encode_name}={field.default}" if has_fixed_default else field.encode_name

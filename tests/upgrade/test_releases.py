@@ -16,7 +16,7 @@ from decoupled_diloco.common.net.messages import PROTOCOL, Hello
 from decoupled_diloco.common.run.folder import RunFolder
 from record_release import RELEASES, RUNS
 from run import Process
-from stored_fields import current_records
+from stored_fields import current_records, spelled
 from upgrade_script import ROWS, STEPS, logged_steps
 
 each_release = pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda path: path.name)
@@ -81,9 +81,9 @@ def test_recorded_messages_keep_every_field_or_report_their_protocol(release: Pa
 
 
 @each_release
-def test_stored_fields_keep_their_names_and_new_ones_are_optional(release: Path) -> None:
+def test_stored_fields_keep_their_names_and_defaults_and_new_ones_are_optional(release: Path) -> None:
     """A renamed field would silently take its default in every resumed run."""
     current = current_records()
     for path, *released in map(str.split, (release / "stored_fields.txt").read_text().splitlines()):
-        assert set(released) <= {field.encode_name for field in current[path]}, path
+        assert set(released) <= {spelled(field, path) for field in current[path]}, path
         assert {field.encode_name for field in current[path] if field.required} <= set(released), path

@@ -25,6 +25,7 @@ template:
         {{- if $learner.command }}
         args:
           - learner
+          - --notice-seconds={{ sub $learner.terminationGracePeriodSeconds 5 }}
           - --
           {{- range $learner.command }}
           - {{ include "diloco.word" . | toJson }}

@@ -118,11 +118,11 @@ def train_decoupled(worker: Worker) -> None:
     job = decoupled_diloco.Job(steps=worker.trial.steps, batch_size=JOB.batch_size, accumulation=JOB.accumulation_steps)
     shards = decoupled_diloco.Shards(SHARDS, lambda index: worker.micro_batches[index::SHARDS])
     with decoupled_diloco.join(worker.model, worker.optimizer, job=job) as session:
-        first_versions = session.versions
+        first_versions = session.adapter.versions
         for micro_batches in session.steps(shards):
             loss = worker.step(worker.model, micro_batches, session.learning_rate(JOB.rate))
             session.step(tokens=len(micro_batches) * MICRO_BATCH_ROWS, loss=loss)
-            if session.versions != first_versions:
+            if session.adapter.versions != first_versions:
                 worker.note_synchronization()
         worker.finish()
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import msgpack
+import numpy as np
 import pytest
 from decoupled_diloco.common.config import (
     CHUNK_BYTES,
@@ -33,7 +34,7 @@ from decoupled_diloco.common.data.corpus import (
 from decoupled_diloco.common.data.plan import JobState, Quota, SharedJob
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.hardware import ALL_CORES, Hardware
-from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, split
+from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, pack, split
 from decoupled_diloco.common.net.messages import (
     FETCH_WINDOW,
     FRAGMENT_KINDS,
@@ -318,6 +319,11 @@ def test_every_field_of_every_message_declares_its_limits() -> None:
 def test_an_invalid_value_is_malformed_at_any_depth(kind: Any, values: dict[str, Any]) -> None:
     with pytest.raises(Malformed, match=r"printable|regex|empty|tables|probes"):
         parse(values, kind, "field")
+
+
+def test_numpy_scalars_from_a_script_are_sent_as_plain_numbers() -> None:
+    numbers: dict[str, Any] = {"shards": np.int64(3), "probes": (np.float64(0.5),)}
+    assert msgpack.unpackb(pack(Corpus(key=1, **numbers))) == {"key": 1, "shards": 3, "probes": [0.5]}
 
 
 def test_a_missing_optional_field_takes_its_default() -> None:

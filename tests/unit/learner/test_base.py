@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import Malformed
+from decoupled_diloco.common.net.frames import pack_layout, unpack_layout
 from decoupled_diloco.common.schema import parse
 from decoupled_diloco.common.tensors.digests import CHUNK_ELEMENTS, base_digest
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
@@ -61,7 +62,7 @@ def test_an_invalid_digest_is_malformed(digest: dict[str, Any]) -> None:
 
 def layout_with(*frozen: nn.Module) -> Layout:
     model = nn.Sequential(*frozen).requires_grad_(False).append(nn.Linear(2, 2))
-    return Layout.from_wire(layout_of(model).to_wire())
+    return unpack_layout(pack_layout(layout_of(model)))
 
 
 def test_small_frozen_tensors_are_sent_unless_they_add_up() -> None:

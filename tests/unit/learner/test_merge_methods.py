@@ -8,7 +8,8 @@ import pytest
 import torch
 from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import Malformed, SettingError
-from decoupled_diloco.common.tensors.fragments import Layout
+from decoupled_diloco.common.schema import parse
+from decoupled_diloco.common.tensors.fragments import TensorSpec
 from decoupled_diloco.learner.model.layout import layout_of
 from diloco_lab.experiments.workloads import Captioner, ImageClassification, MixtureOfExperts
 from facts import raises_with
@@ -83,4 +84,4 @@ def test_the_user_may_choose_any_method_that_fits_the_shape() -> None:
         with raises_with(SettingError, name, method):
             named(model, merge={name: method})
     with pytest.raises(Malformed, match="merge"):
-        Layout.from_wire([{"name": "bias", "shape": [32], "dtype": "float32", "merge": "hidden"}])
+        parse({"name": "bias", "shape": [32], "dtype": "float32", "merge": "hidden"}, TensorSpec, "layout")

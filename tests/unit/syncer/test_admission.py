@@ -189,7 +189,7 @@ def test_a_learner_that_is_chosen_to_seed_and_only_says_hello_gives_way_to_anoth
     assert joining.reply(hello("b", model), now + 2 * SILENCE_SECONDS).verdict == "seed"
 
 
-ROWS = b"".join(msgpack.packb(row) for row in layout(100).to_wire())
+ROWS = b"".join(map(frames.pack, layout(100).tensors))
 HOSTILE = {
     "empty": b"",
     "no msgpack": b"\xc1",

@@ -84,6 +84,19 @@ def test_the_latest_snapshot_wins_and_is_what_it_was_when_given(gate: Gate) -> N
     assert writer.events() == []
 
 
+def test_a_write_that_fails_after_close_was_called_is_retried(gate: Gate) -> None:
+    writer = CheckpointWriter(gate, retry_seconds=NEVER_SECONDS)
+    gate.broken = True
+    writer.submit(fresh().snapshot(), bookkeeping_at())
+    assert gate.entered.acquire(timeout=60)
+    assert not writer.close(0)
+    gate.open.release()
+    wait_for(lambda: writer.failures == 1, "the failure")
+    gate.broken = False
+    gate.open.release()
+    assert writer.close(60)
+
+
 def test_a_snapshot_that_was_written_is_let_go(checkpoints: Checkpoints) -> None:
     writer = CheckpointWriter(checkpoints)
     state = fresh()
