@@ -78,6 +78,12 @@ def mark_applied(setup: Setup, given: Mapping[str, Any]) -> Setup:
     return replace(setup, applied_options=(*setup.applied_options, *_spelled(given).values()))
 
 
+def forget_applied(setup: Setup, given: Mapping[str, Any]) -> Setup:
+    """Return `setup` without its record of the `given` length options, so that they apply again."""
+    repeated = _spelled(given).values()
+    return replace(setup, applied_options=tuple(each for each in setup.applied_options if each not in repeated))
+
+
 def describe_ignored(setup: Setup, given: Mapping[str, Any]) -> Iterator[str]:
     """Yield a notice for each `given` length option that a later one has replaced."""
     time_limits = [option for option in setup.applied_options if option.startswith(flag("max_time"))]
@@ -87,7 +93,7 @@ def describe_ignored(setup: Setup, given: Mapping[str, Any]) -> Iterator[str]:
         if option in history[:-1]:
             yield (
                 f"ignoring {option}, because run {setup.settings.run} has since been given {history[-1]}; to change "
-                "it again, pass a value that it has not had before"
+                "it again, pass a value that it has not had before, or run `diloco up --resume` in a terminal"
             )
 
 

@@ -38,6 +38,7 @@ from .config import ROUTE_OPTIONS, UpConfig
 from .hub import local_host
 from .length import (
     describe_ignored,
+    forget_applied,
     mark_applied,
     with_changed_length,
     with_new_length,
@@ -55,7 +56,7 @@ from .run_storage import (
     save_setup,
     stored_setup,
 )
-from .script_options import ScriptOptions
+from .script_options import ScriptOptions, merge_join_options
 
 _MODEL_SHAPE = ("task", "layers", "width", "model", "revision", "lora", "lora_alpha", "lora_targets")
 """The task settings that a checkpoint's tensors depend on."""
@@ -198,7 +199,10 @@ def _with_remembered(setup: Setup, given: Mapping[str, Any]) -> UpConfig:
     sets_direct_address = given.get("advertise") and not old_via
     if changes_tunnel or sets_direct_address:  # the old --advertise and --host served the old route
         remembered = {name: value for name, value in remembered.items() if name not in ROUTE_OPTIONS}
-    return UpConfig.of({**remembered, **given})
+    options = {**remembered, **given}
+    if remembered.get("join_options") and given.get("join_options"):
+        options["join_options"] = merge_join_options(remembered["join_options"], given["join_options"])
+    return UpConfig.of(options)
 
 
 def _inherited_command(
@@ -229,7 +233,8 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
     saved = current_setup(folder, given.get("storage", ""))  # first, because locking creates a file in the folder
     with ExitStack() as stack:
         lock = stack.enter_context(_lock(folder))
-        setup = continued_setup(folder.name, saved, given, folder)
+        is_typed = sys.stdin is not None and sys.stdin.isatty()  # and therefore not an automatic restart
+        setup = continued_setup(folder.name, forget_applied(saved, given) if is_typed else saved, given, folder)
         refuse_if_served(folder, setup)
         config = _with_remembered(setup, given)
         config.check(setup.settings)

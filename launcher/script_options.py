@@ -13,6 +13,7 @@ from ..common.errors import SettingError
 
 AUTOLOAD = Path(__file__).parents[1] / "adapters" / "autoload"
 """The folder whose sitecustomize.py makes Trainers join."""
+_GROUPS = ("job", "data", "tensors")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,7 +28,8 @@ class ScriptOptions(Settings):
     'classifier.*,*.running_*'."""
     join_options: str = ""
     """Other arguments of join() or attach(), and the script's timeouts and folders, as a JSON object, such as
-    '{"tensors": {"send_frozen": true}, "notice_seconds": 60}'."""
+    '{"tensors": {"send_frozen": true}, "notice_seconds": 60}'. With --resume, they are added to the earlier ones,
+    which '' clears."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -53,17 +55,30 @@ class ScriptOptions(Settings):
         return [*(["--private-data"] if self.private_data else []), *(["--local", self.local] if self.local else [])]
 
     def _arguments(self) -> dict[str, Any]:
-        try:
-            arguments = json.loads(self.join_options or "{}")
-        except ValueError:
-            arguments = None
-        if not isinstance(arguments, dict):
-            raise SettingError("""--join-options must be a JSON object, such as '{"loss_should_fall": true}'""")
-        for group in ("job", "data", "tensors"):
-            if not isinstance(arguments.get(group, {}), dict):
-                raise SettingError(f'"{group}" in --join-options must be a JSON object of the fields to change')
+        arguments = _parse(self.join_options)
         if self.private_data:
             arguments.setdefault("data", {})["private"] = True
         if self.local:
             arguments.setdefault("tensors", {})["local"] = [pattern.strip() for pattern in self.local.split(",")]
         return arguments
+
+
+def merge_join_options(earlier: str, later: str) -> str:
+    """Return the --join-options that have the fields of both, with the later values. Raises SettingError."""
+    old = _parse(earlier)
+    new = _parse(later)
+    groups = {name: old[name] | new[name] for name in _GROUPS if name in old and name in new}
+    return json.dumps(old | new | groups)
+
+
+def _parse(join_options: str) -> dict[str, Any]:
+    try:
+        arguments = json.loads(join_options or "{}")
+    except ValueError:
+        arguments = None
+    if not isinstance(arguments, dict):
+        raise SettingError("""--join-options must be a JSON object, such as '{"loss_should_fall": true}'""")
+    for group in _GROUPS:
+        if not isinstance(arguments.get(group, {}), dict):
+            raise SettingError(f'"{group}" in --join-options must be a JSON object of the fields to change')
+    return arguments

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from ..common.errors import SettingError
 from ..common.tensors.fragments import MergeKind
 from .model.local_tensors import Patterns
 
@@ -31,6 +32,9 @@ class DataOptions:
 
     private: bool = False
     hash: str = ""
+
+    def __post_init__(self) -> None:
+        _check_flag("private", self.private)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,3 +65,11 @@ class TensorOptions:
     masters: Mapping[str, Tensor] | None = None
     merge: Mapping[str, MergeKind] | None = None
     send_frozen: bool = False
+
+    def __post_init__(self) -> None:
+        _check_flag("send_frozen", self.send_frozen)
+
+
+def _check_flag(name: str, value: object) -> None:
+    if value not in (True, False):  # such as "false" in --join-options, which would count as true
+        raise SettingError(f"{name} must be true or false, without quotes, not {value!r}")

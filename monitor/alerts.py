@@ -43,7 +43,7 @@ _TITLES: dict[str, tuple[Kind, str]] = {
     "messages_rejected": ("rejected", "Messages from {} are rejected"),
     "outlier": ("outlier", "{} is an outlier"),
 }
-"""The alert kind and title for each kind of advice. `blocked` and `main_loss` are displayed separately."""
+"""The alert kind and title for each kind of advice. `blocked` and `tokens_lost` are displayed separately."""
 
 
 @dataclass(frozen=True)

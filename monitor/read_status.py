@@ -125,7 +125,7 @@ class RunStatus:
     @property
     def main_loss(self) -> str:
         """The main cause of lost work and its remedy, if a notable share of all tokens was lost; otherwise ''."""
-        return next((advice.message for advice in advise(self.metrics, ()) if advice.kind == "main_loss"), "")
+        return next((advice.message for advice in advise(self.metrics, ()) if advice.kind == "tokens_lost"), "")
 
     @property
     def rejected(self) -> dict[str, str]:

@@ -92,7 +92,9 @@ class Job:
     @property
     def steps_per_epoch(self) -> int:
         """The optimizer steps in one epoch, including a short last one; 0 if unknown."""
-        return round_up(self.dataset_size / self.batch_size) if self.dataset_size and self.batch_size else 0
+        if not (self.dataset_size and self.batch_size):
+            return 0
+        return round_up(min(self.dataset_size / self.batch_size, MAX_DATASET_SIZE))  # a tiny batch can overflow
 
     @property
     def total_steps(self) -> int:

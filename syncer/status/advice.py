@@ -23,10 +23,10 @@ Kind = Literal[
     "duplicate_batches",
     "rows_repeated",
     "zero_deltas",
-    "main_loss",
+    "tokens_lost",
 ]
-"""The kinds of warnings, which also name their log events. `main_loss` is never logged, as it varies early in a run."""
-_LASTING = ("outlier", "work_lost", "main_loss")
+"""The kinds of warnings, which also name their log events. `tokens_lost` is never logged, as it varies at first."""
+_LASTING = ("outlier", "work_lost", "tokens_lost")
 
 PATIENCE_SECONDS = 5.0
 """How long a run may wait before it counts as blocked. Learners never join simultaneously, for example."""
@@ -74,7 +74,7 @@ def advise(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> list[Advice]:
     """
     found = [
         Advice("blocked", "", _why_blocked(run, learners)),
-        Advice("main_loss", "", _main_loss(run)),
+        Advice("tokens_lost", "", _main_loss(run)),
     ]
     for learner in learners:
         found += _about_learner(run, learner)

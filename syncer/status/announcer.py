@@ -30,7 +30,7 @@ class Announcer:
         return [
             each
             for each in advice
-            if each.kind != "main_loss"
+            if each.kind != "tokens_lost"
             and each.learner in listening
             and self._schedules.setdefault((each.kind, each.learner), Repeats(REPEAT_SECONDS)).due(now)
         ]

@@ -70,6 +70,8 @@ class TimeLeft:
             return None
         now = time.monotonic()
         t = metrics.step or 0
+        if metrics.learners_live == 0:  # the wait for learners, as after a resume, says nothing about their pace
+            self._seen.clear()
         self._seen.append((now, t))
         while len(self._seen) > 2 and now - self._seen[0][0] > RATE_SECONDS:
             self._seen.popleft()

@@ -37,7 +37,7 @@ def run_overview(
         learners=_count_by_state(status.learners),
         tokens=_tokens(run),
         tokens_per_second=_number(total_speed(run, status.learners), ",.0f"),
-        distinct_rows=UNKNOWN if run.distinct_rows is None else f"at most {run.distinct_rows:.0%}",
+        distinct_rows=UNKNOWN if run.distinct_rows is None else f"{run.distinct_rows:.0%} (upper estimate)",
         time_elapsed=rounded_time(run.seconds),
         time_left=rounded_time(None if run.is_over else seconds_left),
         warnings=str(warning_count),

@@ -65,7 +65,7 @@ def test_values_are_rounded_for_people_and_exact_for_programs(pair: RegistryAndR
         "validation_loss": "2.346 (step 90)",
         "learners": "1 live, 1 lost",
         "tokens": "1,000,001 (90% merged, 2% lost)",
-        "distinct_rows": "at most 98%",
+        "distinct_rows": "98% (upper estimate)",
         "time_left": "10 min",
         "saved_at": "2023-11-14 22:13:20 UTC",
     }

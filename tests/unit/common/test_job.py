@@ -76,3 +76,7 @@ def test_the_length_follows_from_what_is_given(job: Job, steps: int, epochs_per_
 )
 def test_a_job_is_shared_if_that_can_end_it_sooner(job: Job, compensation: Compensation, *, is_shared: bool) -> None:
     assert (SharedJob.of(job, compensation) is not None) == is_shared
+
+
+def test_a_tiny_batch_from_a_peer_does_not_overflow() -> None:
+    assert Job(epochs=1, dataset_size=1000, batch_size=5e-324).total_steps == 2**40

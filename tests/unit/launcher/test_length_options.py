@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -74,6 +75,20 @@ def test_a_requeued_hub_keeps_the_new_length_and_says_so(tmp_path: Path, capsys:
     assert up(resume=tmp_path, steps=1000) == 400
     assert "ignoring --steps 1000" in capsys.readouterr().err
     assert up(resume=tmp_path, steps=1001) == 1001
+
+
+def test_a_resume_in_a_terminal_can_return_to_an_earlier_length(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare({"learners": 0, "directory": tmp_path, "steps": 1000}).lock.close()
+    controller, terminal = os.openpty()
+    with os.fdopen(controller), os.fdopen(terminal) as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        for steps, max_time in (400, 0.0), (1000, 3600.0), (400, 0.0):
+            prepared = prepare({"resume": tmp_path, "steps": steps, "max_time": max_time})
+            prepared.lock.close()
+            stored = prepared.folder.setup()
+            assert (stored.settings.steps, stored.max_time) == (steps, max_time)
 
 
 def test_only_a_model_defaults_to_one_epoch() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -11,7 +12,8 @@ from pathlib import Path
 import pytest
 from decoupled_diloco import SettingError, TensorOptions, join
 from decoupled_diloco.common.process import outcome
-from decoupled_diloco.launcher.script_options import ScriptOptions
+from decoupled_diloco.launcher.script_options import ScriptOptions, merge_join_options
+from decoupled_diloco.learner.arguments import overridden
 from facts import assert_mentions, raises_with
 from torch import nn
 
@@ -79,3 +81,14 @@ def test_wandb_runs_are_grouped_unless_the_user_has_a_group(monkeypatch: pytest.
     assert ScriptOptions().script_environment("my-run")["WANDB_RUN_GROUP"] == "my-run"
     monkeypatch.setenv("WANDB_RUN_GROUP", "sweep")
     assert ScriptOptions().script_environment("my-run")["WANDB_RUN_GROUP"] == "sweep"
+
+
+def test_a_resume_adds_to_the_earlier_join_options() -> None:
+    merged = merge_join_options('{"tensors": {"local": ["a"]}, "tape": "x"}', '{"tensors": {"send_frozen": true}}')
+    assert json.loads(merged) == {"tensors": {"local": ["a"], "send_frozen": True}, "tape": "x"}
+
+
+@pytest.mark.parametrize(("group", "flag"), [("data", "private"), ("tensors", "send_frozen")])
+def test_a_quoted_flag_is_refused(group: str, flag: str) -> None:
+    with pytest.raises(SettingError, match=f"{flag} must be true or false"):
+        overridden({}, {group: {flag: "false"}})

@@ -101,7 +101,7 @@ def test_every_cause_of_lost_work_has_advice(cause: str) -> None:
     lost: dict[str, Any] = {"tokens_lost_late": 50} | {f"tokens_lost_{cause}": 200}
     run = replace(RUN, **lost)
     assert main_cause_of_loss(run) == cause
-    assert [advice.kind for advice in advise(run, [])] == ["main_loss"]
+    assert [advice.kind for advice in advise(run, [])] == ["tokens_lost"]
 
 
 def test_the_final_summary_says_who_was_lost_and_when(capsys: pytest.CaptureFixture[str]) -> None:
