@@ -150,7 +150,7 @@ def test_a_learner_cut_off_at_the_end_gets_the_final_model_from_a_restarted_sync
     monkeypatch.setattr(Checkpoints, "save", cut_off)
     with syncer_run(tmp_path, steps=6) as run:
         run.stop()
-        run.start(drain_seconds=0.3)
+        run.start(drain_most_seconds=0.3)  # without a broker, only this limit ends the wait
         Thread(target=train_residual_net, args=(run.address, "a", models), daemon=True).start()
         wait_for(lambda: saving.is_set() or run.failure, "the final model is being saved", 60)
         run.broker.stop()

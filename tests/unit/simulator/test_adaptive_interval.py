@@ -46,7 +46,7 @@ def intervals_of(run: VirtualRun) -> list[int]:
             intervals.append(H)
             if run.storage is not None:
                 logged = (bytes(records[0]) for records in run.storage.entries.values())
-                assert any(b'"interval":[%d,' % H in entry for entry in logged), "and once it is durable"
+                assert any(b'"sync_every":%d,' % H in entry for entry in logged), "and once it is durable"
         return size_of(message)
 
     run.size_of = checked_size

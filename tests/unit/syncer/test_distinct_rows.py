@@ -26,12 +26,12 @@ def counts_of(rows: Any) -> tuple[tuple[int, int], ...]:
 def estimate(parts: Sequence[Any], kind: LoaderKind = "own") -> Estimate:
     """Report half of each process's rows, restart the syncer, and report all of them."""
     before = DistinctRows()
-    for number, part in enumerate(parts):
+    for number, part in enumerate(parts, 1):
         before.record(("a", number), kind, counts_of(part[: len(part) // 2]))
     after = DistinctRows()
     after.restore(reread(before.to_record()))
     assert after.estimate() == before.estimate()
-    for number, part in enumerate(parts):
+    for number, part in enumerate(parts, 1):
         after.record(("a", number), kind, counts_of(part))
     assert sum(len(sample.counts) for sample in after.to_record().samples) <= MAX_ENTRIES
     found = after.estimate()
