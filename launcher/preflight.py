@@ -56,7 +56,7 @@ from .run_storage import (
     save_setup,
     stored_setup,
 )
-from .script_options import ScriptOptions, merge_join_options
+from .script_options import ScriptOptions, dropped_join_options
 
 _MODEL_SHAPE = ("task", "layers", "width", "model", "revision", "lora", "lora_alpha", "lora_targets")
 """The task settings that a checkpoint's tensors depend on."""
@@ -199,10 +199,11 @@ def _with_remembered(setup: Setup, given: Mapping[str, Any]) -> UpConfig:
     sets_direct_address = given.get("advertise") and not old_via
     if changes_tunnel or sets_direct_address:  # the old --advertise and --host served the old route
         remembered = {name: value for name, value in remembered.items() if name not in ROUTE_OPTIONS}
-    options = {**remembered, **given}
-    if remembered.get("join_options") and given.get("join_options"):
-        options["join_options"] = merge_join_options(remembered["join_options"], given["join_options"])
-    return UpConfig.of(options)
+    config = UpConfig.of({**remembered, **given})
+    if dropped := dropped_join_options(remembered.get("join_options", ""), config.join_options):
+        names = ", ".join(dropped)  # their values may be secret
+        echo(f"diloco: these --join-options replace the earlier ones; to keep {names}, pass that again", err=True)
+    return config
 
 
 def _inherited_command(

@@ -28,8 +28,7 @@ class ScriptOptions(Settings):
     'classifier.*,*.running_*'."""
     join_options: str = ""
     """Other arguments of join() or attach(), and the script's timeouts and folders, as a JSON object, such as
-    '{"tensors": {"send_frozen": true}, "notice_seconds": 60}'. With --resume, they are added to the earlier ones,
-    which '' clears."""
+    '{"tensors": {"send_frozen": true}, "notice_seconds": 60}'. With --resume, they replace the earlier ones."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -63,12 +62,15 @@ class ScriptOptions(Settings):
         return arguments
 
 
-def merge_join_options(earlier: str, later: str) -> str:
-    """Return the --join-options that have the fields of both, with the later values. Raises SettingError."""
-    old = _parse(earlier)
-    new = _parse(later)
-    groups = {name: old[name] | new[name] for name in _GROUPS if name in old and name in new}
-    return json.dumps(old | new | groups)
+def dropped_join_options(earlier: str, later: str) -> list[str]:
+    """Return the names that only the earlier --join-options set, such as "tensors.local". Raises SettingError."""
+
+    def names(join_options: str) -> set[str]:
+        options = _parse(join_options)
+        grouped = {f"{group}.{name}" for group in _GROUPS for name in options.pop(group, ())}
+        return grouped | options.keys()
+
+    return sorted(names(earlier) - names(later))
 
 
 def _parse(join_options: str) -> dict[str, Any]:

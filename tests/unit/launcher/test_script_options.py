@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -12,7 +11,7 @@ from pathlib import Path
 import pytest
 from decoupled_diloco import SettingError, TensorOptions, join
 from decoupled_diloco.common.process import outcome
-from decoupled_diloco.launcher.script_options import ScriptOptions, merge_join_options
+from decoupled_diloco.launcher.script_options import ScriptOptions, dropped_join_options
 from decoupled_diloco.learner.arguments import overridden
 from facts import assert_mentions, raises_with
 from torch import nn
@@ -83,9 +82,9 @@ def test_wandb_runs_are_grouped_unless_the_user_has_a_group(monkeypatch: pytest.
     assert ScriptOptions().script_environment("my-run")["WANDB_RUN_GROUP"] == "sweep"
 
 
-def test_a_resume_adds_to_the_earlier_join_options() -> None:
-    merged = merge_join_options('{"tensors": {"local": ["a"]}, "tape": "x"}', '{"tensors": {"send_frozen": true}}')
-    assert json.loads(merged) == {"tensors": {"local": ["a"], "send_frozen": True}, "tape": "x"}
+def test_join_options_that_a_resume_drops_are_named() -> None:
+    earlier = '{"tensors": {"local": ["a"], "send_frozen": false}, "tape": "x"}'
+    assert dropped_join_options(earlier, '{"tensors": {"send_frozen": true}}') == ["tape", "tensors.local"]
 
 
 @pytest.mark.parametrize(("group", "flag"), [("data", "private"), ("tensors", "send_frozen")])
