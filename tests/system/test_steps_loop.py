@@ -26,7 +26,7 @@ def command(kind: str, ranks: int = 1) -> list[str]:
 
 
 def test_loader_workers_read_each_row_once(tmp_path: Path) -> None:
-    with Process(tmp_path, *UP, "--learners=2", "--", *command("workers")) as up:
+    with Process(tmp_path, *UP, "--learners=2", f"--broker-port={free_port()}", "--", *command("workers")) as up:
         assert up.wait(200) == 0, up.output[-3000:]
     rows = trained(tmp_path)
     assert 0.97 * ROWS <= len(set(rows)) <= len(rows) <= 1.05 * ROWS
@@ -34,7 +34,7 @@ def test_loader_workers_read_each_row_once(tmp_path: Path) -> None:
 
 
 def test_the_loop_ends_with_the_final_model_when_the_data_does(tmp_path: Path) -> None:
-    with Process(tmp_path, *UP, "--learners=2", "--", *command("last-pass")) as up:
+    with Process(tmp_path, *UP, "--learners=2", f"--broker-port={free_port()}", "--", *command("last-pass")) as up:
         assert up.wait(200) == 0, up.output[-3000:]
     assert set(trained(tmp_path)) == set(range(ROWS))
     assert len(trained(tmp_path)) <= 1.03 * ROWS
@@ -43,7 +43,7 @@ def test_the_loop_ends_with_the_final_model_when_the_data_does(tmp_path: Path) -
 
 
 def test_a_preempted_script_checkpoints_and_saves_no_final_model(tmp_path: Path) -> None:
-    with Process(tmp_path, *UP, "--learners=2", "--", *command("long")) as up:
+    with Process(tmp_path, *UP, "--learners=2", f"--broker-port={free_port()}", "--", *command("long")) as up:
         wait_for(lambda: len(list(tmp_path.glob("rows-*"))) == 2, "both learners train", 120)
         assert up.interrupt() == 130
     assert len(list(tmp_path.glob("checkpoint-*"))) == 2

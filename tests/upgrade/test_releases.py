@@ -17,6 +17,7 @@ from decoupled_diloco.common.run.folder import RunFolder
 from record_release import RELEASES, RUNS
 from run import Process
 from stored_fields import current_records, spelled
+from transport import free_port
 from upgrade_script import ROWS, STEPS, logged_steps
 
 each_release = pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda path: path.name)
@@ -48,7 +49,8 @@ def test_a_recorded_run_resumes_with_its_model_step_schedule_and_data(
 ) -> None:
     folder = unpack_run(release, ending, tmp_path / "before")
     command = [sys.executable, upgrade_script.__file__, RUNS[ending]]
-    with Process(tmp_path, "up", "--resume", str(folder.path), "--learners=1", "--no-dashboard", "--", *command) as up:
+    options = ["--learners=1", "--no-dashboard", f"--broker-port={free_port()}"]
+    with Process(tmp_path, "up", "--resume", str(folder.path), *options, "--", *command) as up:
         assert up.wait(300) == 0, up.output[-3000:]
     before = logged_steps(tmp_path / "before")
     after = logged_steps(tmp_path)
