@@ -72,7 +72,7 @@ def _plain_scalar(value: object) -> object:
         return float(value)
     if isinstance(value, str):
         return str(value)
-    raise TypeError(f"cannot serialize a {type(value).__name__}")
+    raise TypeError(f"the type {type(value).__name__} is unsupported in a record")
 
 
 Parsed = TypeVar("Parsed", bound=Validated)
