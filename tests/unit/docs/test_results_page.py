@@ -20,7 +20,7 @@ PAGES = [
     (DOCS / "method" / name).read_text(encoding="utf-8")
     for name in ("results.md", "earlier-results.md", "departures.md")
 ]
-NOT_SUITES = {"same-job", "short-jobs", "fine-tuning", "wide-matrices", "soak", "without-accumulation"}
+NOT_SUITES = {"same-job", "short-jobs", "fine-tuning", "wide-matrices", "soak", "without-accumulation", "scaling"}
 NOT_SUITES |= {"wall-clock", "torchft", "performance", "pretraining", "pretraining-0.6.0", "pretraining-real"}
 PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - NOT_SUITES)
 SECTIONS = [section for page in PAGES for section in page.split("\n## ") if "diloco-lab compare --suite " in section]
