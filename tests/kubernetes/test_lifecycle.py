@@ -58,6 +58,7 @@ def test_one_install_trains_to_the_end_and_the_model_outlives_the_release(namesp
 
 def test_an_upgrade_shortens_a_run_and_the_old_value_does_not_undo_that(namespace: Namespace) -> None:
     run = namespace.install("short", settings=TINY | {"steps": 100_000}, learner={"replicas": 0})
+    until(lambda: run.state(check=False).get("steps_total") == "100000", "the run exists")
     run.upgrade("settings.steps=240")
     until(lambda: run.state(check=False).get("steps_total") == "240", "the syncer has the new length")
     run.upgrade("settings.steps=100000", "learner.replicas=1")
