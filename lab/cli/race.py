@@ -57,8 +57,8 @@ STEPS_MULTIPLE = math.lcm(*INTERVALS)
 )
 @click.option(
     "--torchft",
-    type=(click.FloatRange(0), click.FloatRange(0, 1), click.IntRange(2)),
-    metavar="LR MOMENTUM INTERVAL",
+    type=(click.FloatRange(0), click.FloatRange(0, 1), click.IntRange(2), click.IntRange(0), click.FloatRange(0, 1)),
+    metavar="LR MOMENTUM INTERVAL DELAY ALPHA",
     help="Use this outer step for torchft instead of tuning it.",
 )
 @click.option(
@@ -75,7 +75,7 @@ def race(
     seeds: tuple[int, ...],
     steps: int,
     cut: float,
-    torchft: tuple[float, float, int] | None,
+    torchft: tuple[float, float, int, int, float] | None,
     out: Path,
 ) -> None:
     """Race DDP and torchft on two emulated machines.
@@ -88,11 +88,7 @@ def race(
     """
     if steps % STEPS_MULTIPLE:
         raise SettingError(f"--steps {steps} would end between synchronizations; use a multiple of {STEPS_MULTIPLE}")
-    tuned = OuterStep(*torchft) if torchft else None
-    if tuned is not None:
-        fits_job = tuned.sync_every % 2 == 0 and steps % tuned.sync_every == 0
-        if not fits_job:
-            raise SettingError(f"torchft cannot use an interval of {tuned.sync_every}; use an even divisor of --steps")
+    tuned = _outer_step(torchft, steps) if torchft else None
 
     from decoupled_diloco.common.files import write_text
 
@@ -114,3 +110,12 @@ def race(
     write_text(out / "race.md", report + "\n")
     save(figure(results), out / "race.png")
     echo(f"saved race.jsonl, race.md and race.png in {out}", err=True)
+
+
+def _outer_step(values: tuple[float, float, int, int, float], steps: int) -> OuterStep:
+    lr, momentum, interval, delay, alpha = values
+    if interval % 2 or steps % interval:
+        raise SettingError(f"torchft cannot use an interval of {interval}; use an even divisor of --steps")
+    if delay >= interval // 2:
+        raise SettingError(f"torchft cannot use a delay of {delay} steps; use less than half of the interval")
+    return OuterStep(lr=lr, momentum=momentum, sync_every=interval, delay=delay, alpha=alpha)

@@ -6,7 +6,8 @@ import copy
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import astuple, replace
+from operator import eq
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from diloco_lab.cli.commands import run_command
 from diloco_lab.experiments.pretraining_recipe import MuonWithAdamW, Transformer
 
 TRIAL = Trial(method="decoupled", situation="kill", seed=11, steps=120)
-BEST = OuterStep(lr=1.0, momentum=0.3, sync_every=60)
+BEST = OuterStep(lr=1.0, momentum=0.3, sync_every=60, delay=10, alpha=0.5)
 
 
 def result(seconds: float, loss: float = 2.0, *, is_cut: bool = False) -> Result:
@@ -46,7 +47,8 @@ def race(folder: Path, **options: Any) -> tuple[list[Result], list[Trial]]:
     def measure(trial: Trial, limit_seconds: float) -> Result:
         measured.append(trial)
         seconds = 100 if trial.method == "ddp" else trial.seed
-        loss = 1.9 if trial.outer == BEST else 2.0
+        right_settings = sum(map(eq, astuple(trial.outer), astuple(BEST))) if trial.outer else 0
+        loss = 2.0 - 0.1 * right_settings
         return replace(result(min(seconds or 1, limit_seconds), loss, is_cut=seconds > limit_seconds), trial=trial)
 
     defaults = {"methods": list(METHODS), "situations": list(SITUATIONS), "seeds": [11, 12, 13], "steps": 120, "cut": 4}
@@ -55,7 +57,8 @@ def race(folder: Path, **options: Any) -> tuple[list[Result], list[Trial]]:
 
 
 def test_torchft_races_with_the_best_settings_of_another_seed(tmp_path: Path) -> None:
-    results, _ = race(tmp_path)
+    results, measured = race(tmp_path)
+    assert len(measured) == len(set(measured))
     assert {each.trial.outer for each in results if each.trial.method == "torchft"} == {BEST}
     assert TUNING_SEED not in {each.trial.seed for each in results}
 
@@ -64,7 +67,6 @@ def test_needless_runs_are_skipped(tmp_path: Path) -> None:
     _, measured = race(tmp_path, tuned=BEST)
     assert TUNING_SEED not in {trial.seed for trial in measured}
     assert [trial.seed for trial in measured if trial.method == "alone"] == [11, 12, 13]
-    assert {trial.seed for trial in measured if trial.method == "ddp"} == {11, 12}
     assert {trial.situation for trial in measured if trial.method == "torchft-untuned"} == {"slow-link"}
 
 
@@ -129,13 +131,13 @@ def test_verdicts_treat_wins_and_losses_alike(peer: Result, ours: Result, expect
 def test_the_report_shows_ranges_cuts_and_four_panels(tmp_path: Path) -> None:
     results, _ = race(tmp_path)
     assert "| kill | Decoupled DiLoCo | 3 | 12.0 (11.0 to 13.0) | 17.0 (16.0 to 18.0) |" in report.table(results)
-    assert "| kill | DDP | 2 (2 cut) | cut at 46.0" in report.table(results)
+    assert "| kill | DDP | 3 (3 cut) | cut at 48.0" in report.table(results)
     assert "8.6 s per step" in report.notes(results)
     assert sum(each.numel() for each in Transformer(64).parameters()) == report.PARAMETERS
     assert [axes.get_title() for axes in report.figure(results).axes] == [each.title for each in SITUATIONS.values()]
 
 
-@pytest.mark.parametrize("options", ["--steps 100", "--torchft 1 0 15", "--seed 0"])
+@pytest.mark.parametrize("options", ["--steps 100", "--torchft 1 0 15 3 0", "--torchft 1 0 24 12 0", "--seed 0"])
 def test_options_that_would_be_unfair_are_refused(options: str) -> None:
     assert run_command(["race", *options.split()]) == 2
 

@@ -30,8 +30,6 @@ SHARDS = 64
 LIGHTHOUSE_ADDRESS = f"{Link.near_host}:29510"
 HEARTBEAT_TIMEOUT_MS = 1000
 """torchft's survivor waits this long for a killed machine. The default of 5 s is meant for much longer jobs."""
-OVERLAP_FRACTION = 1 / 8
-"""The part of its interval in which torchft trains during a transfer. It discards the fragment's progress in it."""
 
 
 def train_alone(worker: Worker) -> None:
@@ -90,7 +88,8 @@ def train_with_torchft(worker: Worker) -> None:
         worker.optimizer,
         outer_optimizers,
         sync_every=outer.sync_every,
-        fragment_sync_delay=int(OVERLAP_FRACTION * outer.sync_every),
+        fragment_sync_delay=outer.delay,
+        fragment_update_alpha=outer.alpha,
         use_bucketization=True,  # otherwise each tensor pays for its own round trips
     )
     if not worker.is_restarted:

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -21,7 +22,7 @@ from decoupled_diloco.common.process.stdio import echo
 from ...experiments.same_job import held_out_loss
 from . import referee
 from .events import Event, EventLog, result_of
-from .trials import OuterStep, Result, Trial, best_of, is_median_cut, race_trials, tuning_trials
+from .trials import TUNING_SEED, TUNING_STAGES, UNTUNED, OuterStep, Result, Trial, best_of, race_trials
 from .worker import JOB
 
 NAMESPACES = ("--map-root-user", "--net", *referee.OWN_PID_NAMESPACE)
@@ -62,20 +63,24 @@ class Race:
             results.append(alone)
             limit_seconds = cut * alone.training_seconds
             if "torchft" in methods and tuned is None:
-                tuned = self._tune(steps, limit_seconds).trial.outer
+                tuned = self._tune(steps, limit_seconds)
             trials = race_trials(alone.trial, methods, situations, tuned)
             for number, trial in enumerate(trials, 1):
-                progress = f"{stage}, run {number}/{len(trials)}"
-                if is_median_cut(trial, results, len(seeds)):
-                    echo(f"[{progress}] {trial}: skipped, because most seeds were cut", err=True)
-                else:
-                    results.append(self._result(trial, limit_seconds, progress))
+                results.append(self._result(trial, limit_seconds, f"{stage}, run {number}/{len(trials)}"))
         return results
 
-    def _tune(self, steps: int, limit_seconds: float) -> Result:
-        trials = tuning_trials(steps)
-        numbered = enumerate(trials, 1)
-        return best_of([self._result(trial, limit_seconds, f"tuning {n}/{len(trials)}") for n, trial in numbered])
+    def _tune(self, steps: int, limit_seconds: float) -> OuterStep:
+        """Return torchft's best settings on the slow link, with a seed that the race does not use."""
+        trial = Trial(method="torchft", situation="slow-link", seed=TUNING_SEED, steps=steps)
+        best = UNTUNED
+        tried = []
+        for number, stage in enumerate(TUNING_STAGES, 1):
+            progress = f"tuning, stage {number}/{len(TUNING_STAGES)}"
+            for changes in stage:
+                candidate = replace(trial, outer=replace(best, **changes))
+                tried.append(self._result(candidate, limit_seconds, progress))
+            best = best_of(tried).trial.outer or UNTUNED
+        return best
 
     def _result(self, trial: Trial, limit_seconds: float, progress: str) -> Result:
         if saved := self._saved.get(trial):
@@ -84,6 +89,7 @@ class Race:
                 return saved
         echo(f"[{progress}] {trial}", err=True)
         result = self._measure(trial, limit_seconds)
+        self._saved[trial] = result
         append_lines(self._file, [msgspec.json.encode(result).decode()])
         outcome = "cut" if result.is_cut else "finished"
         echo(f"  {outcome} after {result.training_seconds:.1f} s of training, at a loss of {result.loss:.3f}", err=True)

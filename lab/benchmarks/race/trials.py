@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
-from typing import NamedTuple
+from typing import Any
 
 from decoupled_diloco.common.errors import DilocoError
 
@@ -47,22 +47,36 @@ SITUATIONS = {
 }
 
 
-class OuterStep(NamedTuple):
+@dataclass(frozen=True, kw_only=True)
+class OuterStep:
     """The settings of torchft's DiLoCo that are tuned."""
 
     lr: float
     momentum: float
     sync_every: int
+    delay: int = 3
+    """The steps that overlap a fragment's transfer."""
+    alpha: float = 0.0
+    """The weight of the local fragment when the merged one arrives. At 0, its progress during the delay is lost."""
 
     def __str__(self) -> str:
-        return f"outer rate {self.lr:g}, momentum {self.momentum:g}, every {self.sync_every} steps"
+        optimizer = f"outer rate {self.lr:g}, momentum {self.momentum:g}"
+        return f"{optimizer}, every {self.sync_every} steps, delay {self.delay}, alpha {self.alpha:g}"
 
 
 UNTUNED = OuterStep(lr=0.7, momentum=0.9, sync_every=24)
 """The outer optimizer of torchft's example, at this project's usual interval."""
-OUTER_OPTIMIZERS = ((0.7, 0.9), (0.7, 0.5), (1.0, 0.3), (1.0, 0.0))
 INTERVALS = (24, 60, 120)
 """This project lengthens its interval on a slow link, so torchft may too."""
+OUTER_OPTIMIZERS = [{"lr": lr, "momentum": momentum} for lr, momentum in ((0.7, 0.9), (0.7, 0.5), (1, 0.3), (1, 0))]
+OVERLAPS = [{"delay": delay, "alpha": alpha} for delay, alpha in ((0, 0), (3, 0), (10, 0), (10, 0.5))]
+TUNING_STAGES: Sequence[Sequence[Mapping[str, Any]]] = (
+    OUTER_OPTIMIZERS,
+    [{"sync_every": interval} for interval in INTERVALS],
+    OVERLAPS,
+    OUTER_OPTIMIZERS[1:],  # the best momentum depends on the interval
+)
+"""A coordinate search: each stage tries its changes on the best settings so far."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,14 +120,6 @@ class Result:
         return self.curve[-1][1]
 
 
-def tuning_trials(steps: int) -> list[Trial]:
-    """Return a trial for each candidate for torchft's settings, with a seed that the race does not use."""
-    return [
-        Trial(method="torchft", situation="slow-link", seed=TUNING_SEED, steps=steps, outer=OuterStep(*pair, interval))
-        for interval, pair in product(INTERVALS, OUTER_OPTIMIZERS)
-    ]
-
-
 def best_of(results: Sequence[Result]) -> Result:
     """Return the fastest of the runs that tie for the lowest loss. The loss decides a tie in time.
 
@@ -148,9 +154,3 @@ def race_trials(
         if method != "alone" and not is_redundant:
             trials.append(replace(alone, method=method, situation=situation, outer=outer.get(method)))
     return trials
-
-
-def is_median_cut(trial: Trial, results: Sequence[Result], seeds: int) -> bool:
-    """Return whether so many other seeds of this trial were cut that it cannot change the median."""
-    siblings = [result for result in results if replace(result.trial, seed=trial.seed) == trial]
-    return sum(result.is_cut for result in siblings) > seeds / 2
