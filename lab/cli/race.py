@@ -10,7 +10,7 @@ import click
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.process.stdio import echo
 
-from ..benchmarks.race.trials import FULL_STEPS, INTERVALS, METHODS, SITUATIONS, TUNING_SEED, OuterStep
+from ..benchmarks.race.trials import FULL_STEPS, INTERVALS, METHODS, SITUATIONS, TUNING_SEED, OuterStep, Tuning
 
 STEPS_MULTIPLE = math.lcm(*INTERVALS)
 
@@ -88,7 +88,7 @@ def race(
     """
     if steps % STEPS_MULTIPLE:
         raise SettingError(f"--steps {steps} would end between synchronizations; use a multiple of {STEPS_MULTIPLE}")
-    tuned = _outer_step(torchft, steps) if torchft else None
+    tuned = _fixed_tuning(torchft, steps) if torchft else None
 
     from decoupled_diloco.common.files import write_text
 
@@ -112,10 +112,11 @@ def race(
     echo(f"saved race.jsonl, race.md and race.png in {out}", err=True)
 
 
-def _outer_step(values: tuple[float, float, int, int, float], steps: int) -> OuterStep:
+def _fixed_tuning(values: tuple[float, float, int, int, float], steps: int) -> Tuning:
     lr, momentum, interval, delay, alpha = values
     if interval % 2 or steps % interval:
         raise SettingError(f"torchft cannot use an interval of {interval}; use an even divisor of --steps")
     if delay >= interval // 2:
         raise SettingError(f"torchft cannot use a delay of {delay} steps; use less than half of the interval")
-    return OuterStep(lr=lr, momentum=momentum, sync_every=interval, delay=delay, alpha=alpha)
+    outer = OuterStep(lr=lr, momentum=momentum, sync_every=interval, delay=delay, alpha=alpha)
+    return Tuning(slow_link=outer, fast_link=outer)

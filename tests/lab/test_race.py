@@ -18,7 +18,16 @@ from diloco_lab.benchmarks.delay_line import forward
 from diloco_lab.benchmarks.race import report
 from diloco_lab.benchmarks.race.events import Event, result_of
 from diloco_lab.benchmarks.race.runner import Race
-from diloco_lab.benchmarks.race.trials import METHODS, SITUATIONS, TUNING_SEED, OuterStep, Result, Trial, best_of
+from diloco_lab.benchmarks.race.trials import (
+    METHODS,
+    SITUATIONS,
+    TUNING_SEED,
+    OuterStep,
+    Result,
+    Trial,
+    Tuning,
+    best_of,
+)
 from diloco_lab.cli.commands import run_command
 from diloco_lab.experiments.pretraining_recipe import MuonWithAdamW, Transformer
 
@@ -64,10 +73,11 @@ def test_torchft_races_with_the_best_settings_of_another_seed(tmp_path: Path) ->
 
 
 def test_needless_runs_are_skipped(tmp_path: Path) -> None:
-    _, measured = race(tmp_path, tuned=BEST)
+    _, measured = race(tmp_path, tuned=Tuning(BEST, BEST))
     assert TUNING_SEED not in {trial.seed for trial in measured}
     assert [trial.seed for trial in measured if trial.method == "alone"] == [11, 12, 13]
     assert {trial.situation for trial in measured if trial.method == "torchft-untuned"} == {"slow-link"}
+    assert {trial.situation for trial in measured if trial.method == "torchft-balanced"} == {"slow-machine"}
 
 
 def test_a_race_resumes_after_a_partial_write(tmp_path: Path) -> None:

@@ -72,7 +72,7 @@ def result_of(
     is_cut = "finished" not in times
     end = times.get("finished", start + limit_seconds)
     elapsed = {kind: round(seconds - start, 2) for kind, seconds in times.items() if seconds <= end}
-    steps = [event for event in events if event.kind == "step"]
+    steps = [event for event in events if event.kind == "step" and event.seconds <= end]
     snapshots = [event for event in events if event.kind == "snapshot" and event.seconds <= end]
     if trial.seed == TUNING_SEED:
         snapshots = snapshots[-1:]  # these curves are never drawn

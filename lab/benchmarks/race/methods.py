@@ -17,6 +17,7 @@ from decoupled_diloco.common.files import replacing
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from ...experiments.pretraining_recipe import Transformer
 from ..link import Link
@@ -34,7 +35,7 @@ HEARTBEAT_TIMEOUT_MS = 1000
 
 def train_alone(worker: Worker) -> None:
     for step in range(worker.trial.steps):
-        worker.scheduled_step(worker.model, step, machines=1)
+        worker.scheduled_step(worker.model, step)
     worker.finish()
 
 
@@ -107,6 +108,7 @@ def train_with_torchft(worker: Worker) -> None:
             has_committed = manager.current_step() > round_number
             if has_committed and manager.num_participants() == len(MACHINES):
                 worker.note_synchronization()
+    _average_replicas(manager, model)
     worker.finish()
     manager.shutdown(wait=False)
     if lighthouse is not None:
@@ -124,6 +126,16 @@ def train_decoupled(worker: Worker) -> None:
             if session.adapter.versions != first_versions:
                 worker.note_synchronization()
         worker.finish()
+
+
+def _average_replicas(manager: Any, model: nn.Module) -> None:
+    """Merge the steps since each fragment's last synchronization, as the end of a decoupled run does."""
+    manager.start_quorum()
+    vector = parameters_to_vector(model.parameters()).detach()
+    manager.allreduce(vector).wait()
+    if not manager.should_commit():
+        raise RuntimeError("torchft's final all-reduce failed")
+    vector_to_parameters(vector, model.parameters())
 
 
 def _torchft_manager(worker: Worker, store: Any) -> Any:
@@ -158,6 +170,7 @@ LOOPS = {
     "ddp": train_with_ddp,
     "torchft": train_with_torchft,
     "torchft-untuned": train_with_torchft,
+    "torchft-balanced": train_with_torchft,
     "decoupled": train_decoupled,
 }
 

@@ -50,7 +50,7 @@ class Referee:
         near = self._start("near")
         is_kill_pending = SITUATIONS[self._trial.situation].has_kill
         far_start_time = 0.0
-        while near.poll() != 0:
+        while near.poll() != 0:  # a failure enters the loop too, and is reported in it
             now = time.monotonic()
             events = self._log.read()
             times = first_times(events)

@@ -22,7 +22,7 @@ from decoupled_diloco.common.process.stdio import echo
 from ...experiments.same_job import held_out_loss
 from . import referee
 from .events import Event, EventLog, result_of
-from .trials import TUNING_SEED, TUNING_STAGES, UNTUNED, OuterStep, Result, Trial, best_of, race_trials
+from .trials import TUNED_METHODS, TUNING_SEED, TUNING_STAGES, UNTUNED, Result, Trial, Tuning, best_of, race_trials
 from .worker import JOB
 
 NAMESPACES = ("--map-root-user", "--net", *referee.OWN_PID_NAMESPACE)
@@ -52,7 +52,7 @@ class Race:
         seeds: Sequence[int],
         steps: int,
         cut: float,
-        tuned: OuterStep | None = None,
+        tuned: Tuning | None = None,
     ) -> list[Result]:
         """Return the results of the controls and the chosen trials. The arguments are the command's options."""
         results: list[Result] = []
@@ -62,15 +62,15 @@ class Race:
             alone = self._result(Trial(method="alone", seed=seed, steps=steps), math.inf, f"{stage}, control")
             results.append(alone)
             limit_seconds = cut * alone.training_seconds
-            if "torchft" in methods and tuned is None:
+            if TUNED_METHODS.intersection(methods) and tuned is None:
                 tuned = self._tune(steps, limit_seconds)
             trials = race_trials(alone.trial, methods, situations, tuned)
             for number, trial in enumerate(trials, 1):
                 results.append(self._result(trial, limit_seconds, f"{stage}, run {number}/{len(trials)}"))
         return results
 
-    def _tune(self, steps: int, limit_seconds: float) -> OuterStep:
-        """Return torchft's best settings on the slow link, with a seed that the race does not use."""
+    def _tune(self, steps: int, limit_seconds: float) -> Tuning:
+        """Search torchft's settings on the slow link, with a seed that the race does not use."""
         trial = Trial(method="torchft", situation="slow-link", seed=TUNING_SEED, steps=steps)
         best = UNTUNED
         tried = []
@@ -80,7 +80,9 @@ class Race:
                 candidate = replace(trial, outer=replace(best, **changes))
                 tried.append(self._result(candidate, limit_seconds, progress))
             best = best_of(tried).trial.outer or UNTUNED
-        return best
+        # torchft's loss does not depend on the link, and on a fast one, all settings take about the same time.
+        lowest = min(tried, key=lambda result: result.loss)
+        return Tuning(slow_link=best, fast_link=lowest.trial.outer or UNTUNED)
 
     def _result(self, trial: Trial, limit_seconds: float, progress: str) -> Result:
         if saved := self._saved.get(trial):

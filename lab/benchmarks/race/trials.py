@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 from decoupled_diloco.common.errors import DilocoError
 
@@ -16,8 +16,10 @@ METHODS = {
     "ddp": "DDP",
     "torchft": "torchft, tuned",
     "torchft-untuned": "torchft, untuned",
+    "torchft-balanced": "torchft, batch split 3:1 by hand",
     "decoupled": "Decoupled DiLoCo",
 }
+TUNED_METHODS = frozenset({"torchft", "torchft-balanced"})
 TIME_TIE = 0.1
 """Equal runs differ by about this fraction of their time."""
 LOSS_TIE = 0.005
@@ -72,8 +74,9 @@ OUTER_OPTIMIZERS = [{"lr": lr, "momentum": momentum} for lr, momentum in ((0.7, 
 OVERLAPS = [{"delay": delay, "alpha": alpha} for delay, alpha in ((0, 0), (3, 0), (10, 0), (10, 0.5))]
 TUNING_STAGES: Sequence[Sequence[Mapping[str, Any]]] = (
     OUTER_OPTIMIZERS,
-    [{"sync_every": interval} for interval in INTERVALS],
     OVERLAPS,
+    [{"sync_every": interval} for interval in INTERVALS],
+    OVERLAPS[2:],  # a long delay costs less in a long interval
     OUTER_OPTIMIZERS[1:],  # the best momentum depends on the interval
 )
 """A coordinate search: each stage tries its changes on the best settings so far."""
@@ -120,6 +123,13 @@ class Result:
         return self.curve[-1][1]
 
 
+class Tuning(NamedTuple):
+    """torchft's settings for each link."""
+
+    slow_link: OuterStep
+    fast_link: OuterStep
+
+
 def best_of(results: Sequence[Result]) -> Result:
     """Return the fastest of the runs that tie for the lowest loss. The loss decides a tie in time.
 
@@ -137,20 +147,23 @@ def best_of(results: Sequence[Result]) -> Result:
 
 
 def is_tie(first: float, second: float, margin: float) -> bool:
-    """Return whether two values differ by less than `margin` times the larger one."""
-    return abs(first - second) < margin * max(first, second)
+    """Return whether two values differ by less than `margin` times the second."""
+    return abs(first - second) < margin * second
 
 
-def race_trials(
-    alone: Trial, methods: Sequence[str], situations: Sequence[str], tuned: OuterStep | None
-) -> list[Trial]:
+def race_trials(alone: Trial, methods: Sequence[str], situations: Sequence[str], tuned: Tuning | None) -> list[Trial]:
     """Return the trials that are compared with the control `alone`."""
-    outer = {"torchft": tuned, "torchft-untuned": UNTUNED}
-    # The untuned run shows what tuning is worth, and one situation is enough for that.
-    untuned_situation = "slow-link" if "slow-link" in situations else situations[0]
+    # Each variant of torchft makes its point in one situation.
+    only_in = {
+        "torchft-untuned": "slow-link" if "slow-link" in situations else situations[0],
+        "torchft-balanced": "slow-machine",
+    }
     trials = []
     for situation, method in product(situations, methods):
-        is_redundant = method == "torchft-untuned" and situation != untuned_situation
-        if method != "alone" and not is_redundant:
-            trials.append(replace(alone, method=method, situation=situation, outer=outer.get(method)))
+        if method == "alone" or only_in.get(method, situation) != situation:
+            continue
+        outer = UNTUNED if method == "torchft-untuned" else None
+        if method in TUNED_METHODS and tuned is not None:
+            outer = tuned.fast_link if situation == "fast-link" else tuned.slow_link
+        trials.append(replace(alone, method=method, situation=situation, outer=outer))
     return trials

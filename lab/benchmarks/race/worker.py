@@ -19,6 +19,8 @@ from .trials import JOB_NAME, SITUATIONS, Trial
 JOB = JOBS[JOB_NAME]
 MICRO_BATCH_ROWS = JOB.batch_size // JOB.accumulation_steps
 SNAPSHOTS = 20
+NEAR_FRACTIONS = {"alone": 1.0, "torchft-balanced": 0.75}
+"""The near machine's part of each batch, for the methods that do not halve it."""
 MicroBatch = tuple[Tensor, ...]
 """Inputs, targets and row numbers."""
 
@@ -44,12 +46,13 @@ class Worker:
         self._steps = 0
         self._cpu_seconds = 0.0
 
-    def scheduled_step(self, model: nn.Module, step: int, machines: int = len(MACHINES)) -> None:
-        """Train on this machine's even part of the job's batch number `step`."""
+    def scheduled_step(self, model: nn.Module, step: int) -> None:
+        """Train on this machine's fixed part of the job's batch number `step`."""
         first = step * JOB.accumulation_steps
         batch = self.micro_batches[first : first + JOB.accumulation_steps]
-        rank = MACHINES.index(self.machine)
-        self.step(model, batch[rank::machines], JOB.rate(step / self.trial.steps))
+        split = round(NEAR_FRACTIONS.get(self.trial.method, 0.5) * len(batch))
+        own = batch[:split] if self.machine == "near" else batch[split:]
+        self.step(model, own, JOB.rate(step / self.trial.steps))
 
     def step(self, model: nn.Module, micro_batches: Sequence[MicroBatch], lr: float) -> float:
         """Take an optimizer step with `self.model` or a wrapper of it, log its rows, and return its loss."""
