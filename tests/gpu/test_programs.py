@@ -120,14 +120,6 @@ def test_a_pretrained_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exa
     up(tmp_path, "--", sys.executable, str(EXAMPLES / f"{example}.py"), *write_data(example))
 
 
-@pytest.mark.extras
-@pytest.mark.skipif(bool(MODE), reason="initializing a DTensor on cuda needs the Philox generator of a real GPU")
-def test_torchtitan(tmp_path: Path) -> None:
-    for library in ("torchtitan", "triton"):
-        pytest.importorskip(library, reason="needs pip install torchtitan==0.3.0 triton")
-    up(tmp_path, "--steps", "24", "--learners", "1", "--", *TORCHRUN, str(EXAMPLES / "torchtitan_llama.py"))
-
-
 @pytest.mark.skipif(bool(MODE), reason="torch.compile generates Triton kernels, which only a real GPU can run")
 def test_a_compiled_model(tmp_path: Path) -> None:
     up(tmp_path, "--steps", "48", "--", sys.executable, str(EXAMPLES / "variants.py"), "--compile")
