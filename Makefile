@@ -5,6 +5,7 @@ BIN := $(VENV)/bin
 DONE := $(VENV)/.installed
 EXTRAS := $(VENV)/.extras-installed
 LOADERS := $(VENV)/.loaders-installed
+TORCHTITAN := $(VENV)/.torchtitan-installed
 DOCS := $(VENV)/.docs-installed
 S3 := $(VENV)/.s3-installed
 BROWSER_TOOLS := $(VENV)/.browser-installed
@@ -15,7 +16,9 @@ INSTALL := pip install --quiet --disable-pip-version-check --constraint constrai
 TESTED_TORCH := torch<2.14
 RESOLUTION ?= highest
 UPGRADE ?= --upgrade
-# Tests spend much of their time waiting, so use more workers than two cores have: one file each, slowest first.
+# nproc knows which cores this process may use, but would also obey OMP_NUM_THREADS.
+CORES = $(shell env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
+# Tests spend much of their time waiting, so there are more workers than cores. Each takes one file at a time.
 WORKERS = 3
 SHARED = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # These need about as much CPU time as the rest of `make test`, so they have their own target.
@@ -41,7 +44,7 @@ $(DONE): pyproject.toml lab/pyproject.toml constraints.txt
 run: setup       ## train a small language model with 2 learners on this machine
 	$(BIN)/diloco up
 
-test: WORKERS = 4
+test test-fast: WORKERS = $(shell echo $$(($(CORES) > 2 ? 2 * $(CORES) : 4)))
 test: setup      ## run the unit and wire tests, and a few end-to-end runs
 	$(BIN)/pytest $(SHARED) $(WITHOUT_SIMULATIONS)
 
@@ -103,7 +106,13 @@ $(LOADERS): $(EXTRAS)
 	$(BIN)/$(INSTALL) --no-deps litdata
 	@touch $(LOADERS)
 
-test-extras: $(LOADERS) ## install the supported training libraries and test the adapters
+# A separate folder keeps Triton, which torchtitan imports, from changing how PyTorch behaves in the other tests.
+$(TORCHTITAN): $(LOADERS)
+	$(BIN)/$(INSTALL) --no-deps --upgrade --target $(VENV)/torchtitan \
+		torchtitan==0.3.0 spmd_types==0.2.3 docstring-parser einops torch_checkpointing triton typeguard tyro
+	@touch $(TORCHTITAN)
+
+test-extras: $(TORCHTITAN) ## install the supported training libraries and test the adapters
 	$(BIN)/pytest -n $(WORKERS) -m extras tests/extras
 
 # Ignores constraints.txt. The dev and test-extras extras are left out, because they would raise the lowest versions.
