@@ -80,7 +80,6 @@ nav:
           - method/merge.md
           - method/departures.md
           - method/results.md
-          - method/earlier-results.md
           - method/performance.md
       - Change it:
           - method/extending.md

@@ -77,7 +77,7 @@ SLOWEST_LOCAL_BYTES_PER_SECOND = 10**7
 """The same for hashing, encoding or flushing a file, whose progress cannot be observed."""
 MOMENTUM_ROUNDS = 200
 """Outer momentum triggers a warning in runs with up to this many rounds per fragment. It hardly changed the final loss
-in such runs; longer runs were not measured (docs/method/earlier-results.md)."""
+in such runs; longer runs were not measured (docs/method/results.md#a-larger-job)."""
 MAX_LAG = 2
 """A delta is rejected as stale if it was measured from a version more than this many merges old. A slightly stale delta
 does little harm, while discarding it wastes work."""

@@ -34,7 +34,7 @@ choice of the sync interval also treats such a run as short (syncer/rounds/inter
 FLOOR_FRACTION = 2 / 3
 FLOOR_STEPS = 250
 """Each learner takes at least FLOOR_FRACTION of the script's steps, or FLOOR_STEPS if that is fewer. With half of its
-120 steps, a LoRA job made only three quarters of its progress (docs/method/results.md#without-accumulation)."""
+120 steps, a LoRA job made only three quarters of its progress."""
 FLOOR_MAX_FACTOR = 2.4
 FLOOR_MAX_PASSES = 4
 """Repeated rows can overfit, so the floor extends the epochs at most this many times, and to at most this many passes.

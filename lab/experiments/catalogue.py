@@ -403,8 +403,8 @@ def _grace_window(name: str) -> Suite:
 def _paper_preset(name: str) -> Suite:
     """3.4 million parameters, 150 cycles and 7.4 million tokens, none of which is repeated.
 
-    The rates and the preset's outer step are the best of full-length runs on the tuning seed, which
-    docs/method/earlier-results.md lists. That search took another nine core-hours, so the suite omits it.
+    The rates and the preset's outer step are the best of full-length runs on the tuning seed, with version 0.5.0.
+    That search took another nine core-hours, so the suite omits it.
     """
     task = TaskSettings(layers=4, width=256, sequence_length=128, batch_sequences=4, inner_lr=0.00075)
     methods = _methods(task, 4, 150 * 24 + STARTUP_STEPS, workload=workloads.SinglePass)

@@ -45,16 +45,14 @@ def test_an_example_learns_and_ends_with_the_run_s_model(
     assert after < before
 
 
-def test_the_first_command_of_the_readme_saves_the_merged_model(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_published_trl_command_saves_the_merged_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     Path("examples").symlink_to(EXAMPLES)
     runpy.run_path("examples/docstrings/prepare.py")
-    readme = (EXAMPLES.parent / "README.md").read_text("utf-8")
-    (command,) = re.findall(r"diloco (up .* examples/docstrings/sft.yaml)", readme)
+    page = (EXAMPLES.parent / "docs/method/results.md").read_text("utf-8")
+    (command,) = re.findall(r"diloco (up .* examples/docstrings/sft.yaml)", page)
     with Process(tmp_path, *shlex.split(command), "--max_steps", "4", "--eval_strategy", "no") as up:
         assert up.wait(800) == 0, up.output
     (merged,) = map(load_file, tmp_path.glob("runs/*/model.safetensors"))

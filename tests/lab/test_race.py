@@ -17,7 +17,7 @@ from decoupled_diloco.common.errors import DilocoError
 from diloco_lab.benchmarks.delay_line import forward
 from diloco_lab.benchmarks.race import report
 from diloco_lab.benchmarks.race.events import Event, result_of
-from diloco_lab.benchmarks.race.runner import Race
+from diloco_lab.benchmarks.race.runner import Race, read_results
 from diloco_lab.benchmarks.race.trials import (
     METHODS,
     SITUATIONS,
@@ -126,11 +126,11 @@ def test_a_result_counts_repeated_rows_and_times_from_the_first_step() -> None:
 @pytest.mark.parametrize(
     ("peer", "ours", "expected"),
     [
-        (result(91, 2.004), result(100), "time: tie (0.91x); loss: tie (+0.2%)"),
-        (result(89, 1.9), result(100), "time: sooner (0.89x); loss: better (-5.0%)"),
-        (result(200, 2.1), result(100), "time: later (2.00x); loss: worse (+5.0%)"),
+        (result(91, 2.004), result(100), "tie (0.91x); tie (0.91x); tie (+0.2%)"),
+        (result(89, 1.9), result(100), "**sooner** (0.89x); **sooner** (0.90x); **better** (-5.0%)"),
+        (result(200, 2.1), result(100), "later (2.00x); later (1.95x); worse (+5.0%)"),
         (result(400, is_cut=True), result(100), "later"),
-        (result(100), result(400, is_cut=True), "sooner"),
+        (result(100), result(400, is_cut=True), "**sooner**"),
         (result(400, is_cut=True), result(390), "undecided"),
     ],
 )
@@ -142,9 +142,16 @@ def test_the_report_shows_ranges_cuts_and_four_panels(tmp_path: Path) -> None:
     results, _ = race(tmp_path)
     assert "| kill | Decoupled DiLoCo | 3 | 12.0 (11.0 to 13.0) | 17.0 (16.0 to 18.0) |" in report.table(results)
     assert "| kill | DDP | 3 (3 cut) | cut at 48.0" in report.table(results)
-    assert "8.6 s per step" in report.notes(results)
+    assert "a step takes 17 s" in report.notes(results)
     assert sum(each.numel() for each in Transformer(64).parameters()) == report.PARAMETERS
     assert [axes.get_title() for axes in report.figure(results).axes] == [each.title for each in SITUATIONS.values()]
+
+
+def test_the_results_page_has_the_table_of_the_published_rows() -> None:
+    docs = Path(__file__).parents[2] / "docs"
+    published = read_results(docs / "results/race.jsonl").values()
+    results = [each for each in published if each.trial.seed != TUNING_SEED]
+    assert report.table(results) in (docs / "method/results.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("options", ["--steps 100", "--torchft 1 0 15 3 0", "--torchft 1 0 24 12 0", "--seed 0"])

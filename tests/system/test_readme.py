@@ -16,6 +16,10 @@ STEPS = "60"
 SCRIPT = Path(__file__).parents[2] / "examples" / "quickstart.py"
 
 
+def test_the_readme_has_at_most_a_thousand_words() -> None:
+    assert len(README.split()) <= 1000
+
+
 def test_the_example_fits_on_a_screen() -> None:
     lines = [line for line in SCRIPT.read_text("utf-8").splitlines() if line.strip()]
     assert len(lines) <= 30

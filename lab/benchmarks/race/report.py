@@ -22,12 +22,13 @@ COLUMNS = (
     "Rows",
     "Distinct rows",
     "Rejoined",
-    "Against Decoupled DiLoCo",
+    "Against Decoupled DiLoCo: training; command; loss",
 )
 LINE_COLORS = {
     "alone": COLORS["one learner"],
     "ddp": COLORS["data-parallel"],
     "torchft": COLORS["DiLoCo"],
+    "torchft-balanced": "#cc79a7",
     "decoupled": COLORS["Decoupled"],
 }
 PARAMETERS = 116_736
@@ -48,39 +49,46 @@ def table(results: Sequence[Result]) -> str:
 
 
 def verdict(runs: Sequence[Result], ours: Sequence[Result]) -> str:
-    """Describe the median time and loss of `runs`, relative to those of `ours`."""
-    seconds = median(run.training_seconds for run in runs)
-    our_seconds = median(run.training_seconds for run in ours)
-    time = "sooner" if seconds < our_seconds else "later"
-    is_time_tied = is_tie(seconds, our_seconds, TIME_TIE)
+    """Describe the median training time, command time and loss of `runs` against `ours`. Their wins are bold."""
+    training = _ratio(runs, ours, "training_seconds")
     if _is_cut(runs) or _is_cut(ours):
         # A cut run has no final loss, and its time is only a lower bound.
-        leader = runs if seconds < our_seconds else ours
-        return "undecided" if is_time_tied or _is_cut(leader) else time
-    loss = median(run.loss for run in runs if not run.is_cut)
-    our_loss = median(run.loss for run in ours if not run.is_cut)
-    quality = "better" if loss < our_loss else "worse"
-    if is_time_tied:
-        time = "tie"
-    if is_tie(loss, our_loss, LOSS_TIE):
-        quality = "tie"
-    return f"time: {time} ({seconds / our_seconds:.2f}x); loss: {quality} ({loss / our_loss - 1:+.1%})"
+        leader = runs if training < 1 else ours
+        is_undecided = is_tie(training, 1, TIME_TIE) or _is_cut(leader)
+        return "undecided" if is_undecided else _judge(training, TIME_TIE, "sooner", "later")
+    command = _ratio(runs, ours, "command_seconds")
+    loss = _ratio([run for run in runs if not run.is_cut], [run for run in ours if not run.is_cut], "loss")
+    return (
+        f"{_judge(training, TIME_TIE, 'sooner', 'later')} ({training:.2f}x); "
+        f"{_judge(command, TIME_TIE, 'sooner', 'later')} ({command:.2f}x); "
+        f"{_judge(loss, LOSS_TIE, 'better', 'worse')} ({loss - 1:+.1%})"
+    )
+
+
+def _ratio(runs: Sequence[Result], ours: Sequence[Result], field: str) -> float:
+    return float(median(getattr(run, field) for run in runs) / median(getattr(run, field) for run in ours))
+
+
+def _judge(ratio: float, margin: float, lower: str, higher: str) -> str:
+    if is_tie(ratio, 1, margin):
+        return "tie"
+    return f"**{lower}**" if ratio < 1 else higher
 
 
 def notes(results: Sequence[Result]) -> str:
     """Return what a reader needs to interpret the table."""
-    controls = [result for result in results if result.trial.method == "alone"]
-    step_seconds = median(run.training_seconds / run.trial.steps for run in controls) / 2  # each has half the batch
+    step_seconds = median(run.training_seconds / run.trial.steps for run in results if run.trial.method == "alone")
     scale = (GPU_PARAMETERS / GPU_MEGABIT) / (PARAMETERS / SLOW_LINK.megabit)
-    settings = {result.trial.method: result.trial.outer for result in results if result.trial.outer}
     ties = f"Medians, with ranges. A lead of under {TIME_TIE:.0%} in time or {LOSS_TIE:.1%} in loss is a tie."
+    trials = [result.trial for result in results if result.trial.outer]
+    settings = dict.fromkeys(f"* {trial.situation}, {METHODS[trial.method]}: {trial.outer}" for trial in trials)
     arithmetic = (
-        f"By arithmetic, not measurement: the slow link has the same ratio of bytes to compute as GPUs that train "
-        f"{GPU_PARAMETERS / 1e9:g} billion parameters at {step_seconds * scale:.1f} s per step over "
-        f"{GPU_MEGABIT / 1000:g} Gbit/s. The round trip does not scale: it lasts "
+        f"By arithmetic, not measurement: the slow link has the same ratio of bytes to compute as "
+        f"{GPU_PARAMETERS / 1e9:g} billion parameters over {GPU_MEGABIT / 1000:g} Gbit/s, if a step takes "
+        f"{step_seconds * scale:.0f} s on the GPUs of one site. The round trip does not scale: it lasts "
         f"{SLOW_LINK.round_trip_ms / 1000 / step_seconds:.1f} steps here, and would cost DDP and torchft less there."
     )
-    return "\n".join([ties, *(f"{METHODS[method]}: {outer}." for method, outer in settings.items()), arithmetic])
+    return "\n\n".join(filter(None, [ties, "\n".join(settings), arithmetic]))
 
 
 def figure(results: Sequence[Result]) -> Figure:
@@ -92,7 +100,7 @@ def figure(results: Sequence[Result]) -> Figure:
     drawn = [result for result in results if result.trial.method in LINE_COLORS]
     losses = [result.loss for result in drawn]
     # Cut off the steep start, but show where every run ends.
-    loss_limits = (0.97 * min(losses), max(1.4 * min(losses), 1.05 * max(losses)))
+    loss_limits = (0.97 * min(losses), max(1.5 * min(losses), 1.05 * max(losses)))
     for number, situation in enumerate(situations, 1):
         axes = plot.add_subplot(rows, columns, number)
         for method in LINE_COLORS:
@@ -103,7 +111,7 @@ def figure(results: Sequence[Result]) -> Figure:
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(alpha=0.25)
         axes.legend(frameon=False, fontsize=9)
-    plot.supxlabel("Bold: the seed with the median time. Faint: the other seeds. Dotted: the kill.", fontsize=9)
+    plot.supxlabel("Legends give medians. Bold: the seed with the median time. Dotted: the kill.", fontsize=9)
     return plot
 
 
@@ -113,7 +121,11 @@ def _draw(axes: Axes, method: str, runs: Sequence[Result]) -> None:
     middle = others.pop(len(others) // 2)
     for run in others:
         axes.plot(*zip(*run.curve, strict=True), color=color, alpha=0.25, linewidth=1)
-    label = f"{METHODS[method]}: {'cut at ' if middle.is_cut else ''}{middle.training_seconds:.0f} s"
+    if middle.is_cut:
+        label = f"{METHODS[method]}: cut at {middle.training_seconds:.0f} s"
+    else:
+        loss = median(run.loss for run in runs if not run.is_cut)
+        label = f"{METHODS[method]}: {middle.training_seconds:.0f} s, loss {loss:.3f}"
     marker = "x" if middle.is_cut else "o"
     axes.plot(*zip(*middle.curve, strict=True), color=color, linewidth=2, label=label, marker=marker, markevery=[-1])
     if middle.kill_seconds is not None:

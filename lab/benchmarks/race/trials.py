@@ -16,7 +16,7 @@ METHODS = {
     "ddp": "DDP",
     "torchft": "torchft, tuned",
     "torchft-untuned": "torchft, untuned",
-    "torchft-balanced": "torchft, batch split 3:1 by hand",
+    "torchft-balanced": "torchft, split 3:1",
     "decoupled": "Decoupled DiLoCo",
 }
 TUNED_METHODS = frozenset({"torchft", "torchft-balanced"})

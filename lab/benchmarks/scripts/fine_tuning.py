@@ -1,4 +1,4 @@
-"""Run the README's `trl sft` command alone and with two learners, and measure its time, memory and final model.
+"""Run `trl sft` on SmolLM2 alone and with two learners, and measure its time, memory and final model.
 
     python lab/benchmarks/scripts/fine_tuning.py --unrelated shakespeare.txt --seed 1 untrained alone decoupled halves
 

@@ -1,4 +1,4 @@
-"""Screenshots of the dashboard during a real run, for the README and docs/train/dashboard.md.
+"""Screenshots of the dashboard during a real run, for docs/train/dashboard.md.
 
     python lab/benchmarks/scripts/screenshots.py [--to docs/images] [--steps 480]
 

@@ -68,11 +68,8 @@ def test_the_command_rebuilds_the_published_table(tmp_path: Path, capfd: pytest.
     assert (tmp_path / "pretraining.png").stat().st_size
 
 
-@pytest.mark.parametrize("name", OPTIMIZERS)
-def test_the_readme_quotes_the_published_rows(name: str) -> None:
+def test_the_readme_quotes_the_gap_of_eight_learners() -> None:
     published = read_results(PUBLISHED)
-    rows = summarize({trial: published[trial] for trial in trials((11, 12, 13))}, name)
-    runs = [row for row in rows if row.method == "default"]
-    readme = " ".join((ROOT / "README.md").read_text("utf-8").split())
-    assert "{:+.1%}, {:+.1%} and {:+.1%}".format(*(row.excess for row in runs)) in readme
-    assert "{:.1f}x, {:.1f}x and {:.1f}x".format(*(speedup(row, rows) for row in runs)) in readme
+    results = {trial: published[trial] for trial in trials((11, 12, 13))}
+    gaps = [max(row.excess for row in summarize(results, name) if row.method == "default") for name in OPTIMIZERS]
+    assert f"{min(gaps):.0%} to {max(gaps):.0%}" in (ROOT / "README.md").read_text("utf-8")

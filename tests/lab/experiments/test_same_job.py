@@ -52,7 +52,7 @@ def test_a_control_trains_on_the_rows_of_one_learner(trial: Trial, expected: lis
     assert batches == expected
 
 
-@pytest.mark.parametrize("name", ["short-jobs", "without-accumulation", "same-job"])
+@pytest.mark.parametrize("name", ["without-accumulation", "same-job"])
 def test_the_results_page_has_the_table_of_the_published_rows(name: str) -> None:
     page = (DOCS / "method" / "results.md").read_text("utf-8")
     assert improvement_table(read_results(DOCS / "results" / f"{name}.jsonl")) in page

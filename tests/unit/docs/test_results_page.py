@@ -11,17 +11,14 @@ from statistics import median
 import pytest
 from diloco_lab.benchmarks.soak import summarize
 from diloco_lab.experiments.analysis import differences, markdown, speedups
-from diloco_lab.experiments.catalogue import SUITES, suite
+from diloco_lab.experiments.catalogue import suite
 from diloco_lab.experiments.runner import ResultsFile
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
-PAGES = [
-    (DOCS / "method" / name).read_text(encoding="utf-8")
-    for name in ("results.md", "earlier-results.md", "departures.md")
-]
-NOT_SUITES = {"same-job", "short-jobs", "fine-tuning", "wide-matrices", "soak", "without-accumulation", "scaling"}
-NOT_SUITES |= {"wall-clock", "torchft", "performance", "pretraining", "pretraining-0.6.0", "pretraining-real"}
+PAGES = [(DOCS / "method" / name).read_text(encoding="utf-8") for name in ("results.md", "departures.md")]
+NOT_SUITES = {"same-job", "fine-tuning", "soak", "without-accumulation", "scaling"}
+NOT_SUITES |= {"race", "torchft", "performance", "pretraining"}
 PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - NOT_SUITES)
 SECTIONS = [section for page in PAGES for section in page.split("\n## ") if "diloco-lab compare --suite " in section]
 DIFFERENCE = r"[+-]\d+\.\d%(?: \([+-][\d.]+ to [+-][\d.]+\))?"
@@ -50,8 +47,8 @@ def test_the_rows_are_complete_and_current(name: str) -> None:
     assert [(cell.name, seed) for cell, seed in found.missing(seeds)] == []
 
 
-@pytest.mark.parametrize("name", sorted(SUITES.keys() - {"quick"}))
-def test_every_suite_is_documented(name: str) -> None:
+@pytest.mark.parametrize("name", PUBLISHED)
+def test_every_published_suite_is_documented(name: str) -> None:
     assert re.search(rf"--suite {name}[\s`]|`{name}`", "".join(PAGES))
 
 
@@ -75,18 +72,16 @@ def test_the_fine_tuning_results_are_quoted_as_measured() -> None:
     rows = [*map(json.loads, (DOCS / "results" / "fine-tuning.jsonl").read_text(encoding="utf-8").splitlines())]
     for method in ("alone", "decoupled"):
         own = [row for row in rows if row["method"] == method]
-        seconds, loss = (median(row[name] for row in own) for name in ("seconds", "loss"))
-        assert f"| {seconds / 60:.1f} minutes | {loss:.3f} |" in readme
+        seconds = median(row["seconds"] for row in own)
+        assert f" {seconds / 60:.1f} minutes" in readme
         for row in own:
             assert "| {method}, seed {seed} | {seconds} s | {loss:.3f} | {unrelated_loss:.3f}".format(**row) in PAGES[0]
 
 
 def test_the_fine_tuning_controls_are_quoted_as_measured() -> None:
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
     lines = (DOCS / "results" / "fine-tuning.jsonl").read_text(encoding="utf-8").splitlines()
     rows = {row["method"]: row for row in map(json.loads, lines)}
     for row in (rows["half-1"], rows["half-2"], rows["averaged"]):
-        assert f" {row['loss']:.3f} " in readme
         assert "| {method}, seed {seed} | | {loss:.3f} | {unrelated_loss:.3f}".format(**row) in PAGES[0]
 
 
