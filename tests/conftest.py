@@ -4,11 +4,13 @@ the same examples each time (searching.py).
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import subprocess
 import zlib
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -44,12 +46,41 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", type=int, help=f"run only one of {PARTS} parts of the files: this number modulo {PARTS}")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from scanning the imported modules and the collected tests again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Apply --part. Files stay whole, because their tests share expensive fixtures."""
+    """Apply --part, and order the files. They stay whole, because their tests share expensive fixtures."""
     if (part := config.getoption("part")) is not None:
         others = {item for item in items if zlib.crc32(item.path.name.encode()) % PARTS != part % PARTS}
         config.hook.pytest_deselected(items=list(others))
         items[:] = [item for item in items if item not in others]
+    if hasattr(config, "workerinput"):
+        interleave_suites(items)
+
+
+def interleave_suites(items: list[pytest.Item]) -> None:
+    """Spread each suite's files over the whole run, so that unit tests compute while wire tests wait.
+
+    Related files are separated too. Side by side, they would each compile the same kernels.
+    """
+    suites = defaultdict(set)
+    for item in items:
+        suites[tuple(item.nodeid.split("/")[:2])].add(item.path)
+    positions = {}
+    for files in suites.values():
+        shuffled = sorted(files, key=lambda file: (zlib.crc32(file.name.encode()), file))
+        positions.update({file: index / len(files) for index, file in enumerate(shuffled)})
+    items.sort(key=lambda item: (positions[item.path], item.path))
 
 
 @pytest.fixture(autouse=True)

@@ -57,6 +57,7 @@ OTHERS_OPTIONS = {
     "--quiet",
     "--prefer-binary",  # pip
     "--logdir",  # tensorboard
+    "--module",  # torchtitan
     "--output-dir",  # axolotl
     "--help",
     "--strict",
