@@ -1,18 +1,18 @@
 """The trainer of torchtitan 0.3.0 as a learner. Use this script in place of `-m torchtitan.train`.
 
-    diloco up --learners 2 -- torchrun --nproc-per-node 4 torchtitan_trainer.py --module llama3 --config llama3_8b
-
 torchtitan builds everything from its configuration, and takes each step. The run divides the data and the gradient
-accumulation, and its progress drives the learning rate schedule. See docs/train/mesh.md.
+accumulation, and its progress drives the learning rate schedule. docs/train/mesh.md has the command.
 """
 
 from dataclasses import replace
+from pathlib import Path
 
 import decoupled_diloco
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 from torchtitan.components.optimizer import LRSchedulersContainer
 from torchtitan.config import ConfigManager
+from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 from torchtitan.tools.logging import init_logger
 from torchtitan.trainer import Trainer
 
@@ -23,15 +23,12 @@ SHARDS = 64
 class Learner(Trainer):
     def train(self):
         config = self.config
-        if self.parallel_dims.non_data_parallel_size > 1 or self.parallel_dims.ep_enabled:
-            raise SystemExit("this example supports only FSDP and HSDP; set the other degrees of parallelism to 1")
-        self.checkpointer.load(step=config.checkpoint.load_step)
+        self.checkpointer.load()  # the initial weights, if the configuration names any
         accumulation = self.gradient_accumulation_steps
         job = decoupled_diloco.Job(
             steps=config.training.steps,
             batch_size=config.training.local_batch_size * dist.get_world_size() * accumulation,
             accumulation=accumulation,
-            start=self.step / config.training.steps,
         )
         [model] = self.model_parts
         with decoupled_diloco.join(model, list(self.optimizers), job=job, loss_should_fall=True) as session:
@@ -104,9 +101,28 @@ class Learner(Trainer):
         return loss
 
 
+def check_supported(config):
+    if type(config) is not Trainer.Config or type(config.dataloader) is not HuggingFaceTextDataLoader.Config:
+        raise SystemExit("this configuration is not supported; use torchtitan's standard trainer and text loader")
+    for kind in ("tensor", "context", "pipeline", "expert"):
+        if getattr(config.parallelism, f"{kind}_parallel_degree") > 1:
+            raise SystemExit(f"{kind} parallelism is not supported; use FSDP or HSDP")
+    checkpoint = config.checkpoint
+    if checkpoint.create_seed_checkpoint:
+        raise SystemExit("a learner cannot create a seed checkpoint; use `-m torchtitan.train`")
+    has_checkpoints = any(Path(config.dump_folder, checkpoint.folder).glob("step-*"))
+    if checkpoint.enable and (has_checkpoints or not checkpoint.initial_load_model_only):
+        raise SystemExit(
+            "a run cannot take over the data position of a torchtitan checkpoint; use a new --dump_folder, "
+            "and load only the weights with --checkpoint.initial_load_path"
+        )
+
+
 if __name__ == "__main__":
     init_logger()
-    learner = Learner(ConfigManager().parse_args())
+    config = ConfigManager().parse_args()
+    check_supported(config)
+    learner = Learner(config)
     try:
         learner.train()
     finally:

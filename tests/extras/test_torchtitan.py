@@ -30,7 +30,7 @@ WORDS = 64
 pytestmark = [
     pytest.mark.extras,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(not LIBRARIES.exists(), reason="`make test-extras` installs torchtitan"),
+    pytest.mark.skipif(not (LIBRARIES / "triton").exists(), reason="`make test-extras` installs torchtitan on Linux"),
 ]
 
 
@@ -117,3 +117,10 @@ def test_learners_share_the_job_of_torchtitan(alone: Path, tmp_path: Path, learn
     dcp_to_torch_save(tmp_path / f"outputs/checkpoint/step-{STEPS}", tmp_path / "saved.pt")
     saved = torch.load(tmp_path / "saved.pt")
     assert torch.equal(saved["lm_head.weight"], load_file(tmp_path / "runs/it/model.safetensors")["lm_head.weight"])
+
+
+def test_the_checkpoints_of_an_earlier_job_are_refused(alone: Path) -> None:
+    arguments = command("torchtitan_trainer", alone, ranks=1)
+    done = subprocess.run(arguments, cwd=alone, env=os.environ | ENVIRONMENT, capture_output=True, check=False)
+    assert done.returncode != 0
+    assert b"use a new --dump_folder" in done.stderr

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+from torch.distributed.fsdp import FSDPModule
 
 
 def small_llama() -> Any:
@@ -46,6 +47,13 @@ def use_cpu() -> None:
     from torchtitan.distributed import utils
 
     utils.set_pg_timeouts = lambda **_: None  # its barrier needs a device index
+    set_factor = FSDPModule.set_gradient_divide_factor
+
+    def set_factor_for_gloo(self: FSDPModule, factor: float) -> None:
+        set_factor(self, factor)
+        self.set_force_sum_reduction_for_comms(True)  # Gloo cannot scale while it reduces
+
+    FSDPModule.set_gradient_divide_factor = set_factor_for_gloo  # type: ignore[method-assign]
 
 
 def log_micro_batches() -> None:

@@ -57,7 +57,6 @@ OTHERS_OPTIONS = {
     "--quiet",
     "--prefer-binary",  # pip
     "--logdir",  # tensorboard
-    "--module",  # torchtitan
     "--output-dir",  # axolotl
     "--help",
     "--strict",
