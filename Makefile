@@ -109,7 +109,7 @@ $(LOADERS): $(EXTRAS)
 # A separate folder keeps Triton, which torchtitan imports, from changing how PyTorch behaves in the other tests.
 $(TORCHTITAN): $(LOADERS)
 	$(BIN)/$(INSTALL) --no-deps --upgrade --target $(VENV)/torchtitan 'triton==3.9.0; sys_platform == "linux"' \
-		docstring_parser==0.18.0 einops==0.8.2 spmd_types==0.2.3 torch_checkpointing==0.1.1 torchtitan==0.3.0 typeguard==4.8.0 tyro==1.0.17
+		docstring-parser einops==0.8.2 spmd_types==0.2.3 torch_checkpointing==0.1.1 torchtitan==0.3.0 typeguard==4.8.0 tyro==1.0.17
 	@touch $(TORCHTITAN)
 
 test-extras: $(TORCHTITAN) ## install the supported training libraries and test the adapters
