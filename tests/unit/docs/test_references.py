@@ -31,7 +31,6 @@ PROSE = re.compile(r'"""(?:.|\n)*?"""|#.*')
 FILES = {path.name for path in [*PAGES, *SOURCES, *(ROOT / "compose").iterdir(), *(ROOT / "deploy").rglob("*")]}
 MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py", "my-config.yaml", "sft.yaml", "dpo.yaml"}
 OTHERS_OPTIONS = {
-    "--job",  # the benchmark scripts
     "--set",
     "--standalone",
     "--nproc-per-node",
