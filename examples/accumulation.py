@@ -1,4 +1,4 @@
-"""Gradient accumulation, which the learners divide among themselves. Start its run without --steps."""
+"""A job in epochs, whose gradient accumulation the learners divide. Start its run without --steps."""
 
 import decoupled_diloco
 import torch
