@@ -32,6 +32,7 @@ class Learner(Trainer):
         )
         [model] = self.model_parts
         with decoupled_diloco.join(model, list(self.optimizers), job=job, loss_should_fall=True) as session:
+            self.step = round(session.progress.fraction * config.training.steps)  # for the logs after a restart
             self.follow_progress(session)
             max_passes = None if config.dataloader.infinite else 1
             with config.profiler.build(global_step=self.step, base_folder=config.dump_folder) as profiler:
@@ -110,18 +111,18 @@ def check_supported(config):
     checkpoint = config.checkpoint
     if checkpoint.create_seed_checkpoint:
         raise SystemExit("a learner cannot create a seed checkpoint; use `-m torchtitan.train`")
-    has_checkpoints = any(Path(config.dump_folder, checkpoint.folder).glob("step-*"))
-    if checkpoint.enable and (has_checkpoints or not checkpoint.initial_load_model_only):
-        raise SystemExit(
-            "a run cannot take over the data position of a torchtitan checkpoint; use a new --dump_folder, "
-            "and load only the weights with --checkpoint.initial_load_path"
-        )
+    folder = Path(config.dump_folder, checkpoint.folder)
+    if checkpoint.enable and any(folder.glob("step-*")):
+        raise SystemExit(f"{folder} holds the checkpoint of another job; move it, or use a new --dump_folder")
+    if checkpoint.enable and not checkpoint.initial_load_model_only:
+        raise SystemExit("a run cannot take over torchtitan's data position; use --checkpoint.initial_load_model_only")
 
 
 if __name__ == "__main__":
     init_logger()
     config = ConfigManager().parse_args()
     check_supported(config)
+    config.checkpoint.last_save_model_only = True  # only the run knows the position in the data and the schedule
     learner = Learner(config)
     try:
         learner.train()

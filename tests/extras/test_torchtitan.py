@@ -18,12 +18,14 @@ import torchtitan_on_cpu
 from run import Process
 from safetensors.torch import load_file
 from transport import free_port
+from waiting import wait_for
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 LIBRARIES = Path(sys.prefix) / "torchtitan"
 ENVIRONMENT = {"PYTHONPATH": os.pathsep.join([str(LIBRARIES), str(EXAMPLES)])}
 STEPS = 120
 BATCH_SIZE = 32
+MICRO_BATCH_SIZE = 8
 LENGTH = 16
 WORDS = 64
 
@@ -56,7 +58,7 @@ def command(main_module: str, assets: Path, ranks: int) -> list[str]:
         "dataloader.dataset_path": assets / "train",
         "training.steps": STEPS,
         "training.seq_len": LENGTH,
-        "training.local_batch_size": 8,
+        "training.local_batch_size": MICRO_BATCH_SIZE,
         "training.global_batch_size": BATCH_SIZE,
         "validator.freq": STEPS // 2,
         "validator.steps": 16 // ranks,
@@ -117,6 +119,27 @@ def test_learners_share_the_job_of_torchtitan(alone: Path, tmp_path: Path, learn
     dcp_to_torch_save(tmp_path / f"outputs/checkpoint/step-{STEPS}", tmp_path / "saved.pt")
     saved = torch.load(tmp_path / "saved.pt")
     assert torch.equal(saved["lm_head.weight"], load_file(tmp_path / "runs/it/model.safetensors")["lm_head.weight"])
+    assert "dataloader" not in saved, "torchtitan's own loader has not moved"
+
+
+def test_a_resumed_run_continues_the_steps_and_the_data(alone: Path, tmp_path: Path) -> None:
+    def rows_so_far() -> int:
+        return MICRO_BATCH_SIZE * sum(file.read_text().count("\n") for file in tmp_path.glob("trained-*.jsonl"))
+
+    options = ["--learners=1", "--no-dashboard", f"--broker-port={free_port()}"]
+    script = command("torchtitan_trainer", alone, ranks=1)
+    with Process(tmp_path, "up", "--run=it", *options, "--", *script, environment=ENVIRONMENT) as up:
+        wait_for(lambda: rows_so_far() >= STEPS * BATCH_SIZE / 3, "a third of the job is trained", 300)
+        assert up.interrupt(60) == 130, up.output[-5000:]
+    steps_before = rows_so_far() / BATCH_SIZE
+    with Process(tmp_path, "up", "--resume=it", *options, environment=ENVIRONMENT) as up:
+        assert up.wait(400) == 0, up.output[-5000:]
+
+    first_step = int(re.findall(r"- step: +(\d+)", up.output)[0])
+    assert first_step == pytest.approx(steps_before, abs=0.05 * STEPS)
+    assert final_loss(up.output) == pytest.approx(final_loss((alone / "output.txt").read_text()), rel=0.03)
+    assert len(trained_rows(tmp_path)) >= 0.95 * STEPS * BATCH_SIZE
+    assert rows_so_far() <= 1.05 * STEPS * BATCH_SIZE
 
 
 def test_the_checkpoints_of_an_earlier_job_are_refused(alone: Path) -> None:
