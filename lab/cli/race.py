@@ -82,12 +82,15 @@ def race(
 
     Each method trains the same job on a fast link, on a slow link, with a slow machine, and with a machine that is
     killed. This takes about two hours, and needs torchft and an idle Linux machine. Results are appended to
-    OUT/race.jsonl, so the same command resumes after an interruption. The table and the plot are saved beside it.
+    OUT/race.jsonl, so the same command resumes after an interruption. The table and the plot beside it are replaced,
+    and show the runs that this command selects.
 
     Example: diloco-lab race --method decoupled --situation kill --seed 11
     """
     if steps % STEPS_MULTIPLE:
         raise SettingError(f"--steps {steps} would end between synchronizations; use a multiple of {STEPS_MULTIPLE}")
+    if set(methods) == {"torchft-balanced"} and "slow-machine" not in situations:
+        raise SettingError("torchft-balanced races only with a slow machine; add --situation slow-machine")
     tuned = _fixed_tuning(torchft, steps) if torchft else None
 
     from decoupled_diloco.common.files import write_text

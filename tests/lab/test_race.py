@@ -159,6 +159,11 @@ def test_options_that_would_be_unfair_are_refused(options: str) -> None:
     assert run_command(["race", *options.split()]) == 2
 
 
+def test_a_selection_without_any_race_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command(["race", "--method=torchft-balanced", "--situation=kill"]) == 2
+    assert "add --situation slow-machine" in capsys.readouterr().err
+
+
 def test_a_checkpoint_restores_all_of_the_optimizer() -> None:
     def step(model: Transformer, optimizer: MuonWithAdamW, gradient: float) -> None:
         for parameter in model.parameters():
