@@ -126,7 +126,7 @@ test-versions:
 	$(OTHER)/bin/uv pip install --python $(OTHER)/bin/python -r $(OTHER)/requirements.txt --editable . --editable lab \
 		hypothesis pytest pytest-timeout pytest-xdist tomli
 	$(OTHER)/bin/pytest $(SHARED) tests/unit tests/wire
-	$(OTHER)/bin/pytest $(SHARED) -m extras $(patsubst %,tests/extras/test_%.py,huggingface huggingface_task length lightning tensorboard)
+	$(OTHER)/bin/pytest $(SHARED) -m extras $(patsubst %,tests/extras/test_%.py,export huggingface length lightning tensorboard)
 	cd $(OTHER) && bin/diloco up --learners 2 --steps 48
 
 # Like test-extras, but one smoke test per library.

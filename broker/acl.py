@@ -22,7 +22,6 @@ from ..common.net.messages import (
     FRAGMENT_KINDS,
     MESSAGES,
     NAMED_KINDS,
-    SESSION_KINDS,
     Plane,
     heartbeat_topic,
     prefix,
@@ -73,13 +72,7 @@ RECEIVES: Mapping[Role, tuple[str, ...]] = {
     "learner": ("call",),
     "observer": ("call",),
 }
-"""Message kinds that each role may receive run-wide, besides heartbeats, broadcast updates and RECEIVES_BY_NAME."""
-RECEIVES_BY_NAME: Mapping[Role, frozenset[str]] = {
-    "syncer": frozenset(),
-    "learner": ADDRESSED_KINDS,
-    "observer": SESSION_KINDS,
-}
-"""Message kinds that each role may receive if they are addressed to its own name, in addition to pings."""
+"""Message kinds that each role may receive run-wide, besides heartbeats and broadcast updates."""
 ANY_NAME: Mapping[str, str] = {kind: RECEIVER if kind == "fragment" else NAME for kind in MESSAGES}
 """For each message kind: a regular expression that matches any valid name in its topic."""
 
@@ -123,9 +116,11 @@ class Rule:
         if grant.can_stop:
             kinds["stop"] = own
         readable = [heartbeat_topic(run), *(prefix(run, kind) for kind in RECEIVES[grant.role])]
+        received_by_name = DIAGNOSTIC_KINDS
         if grant.role != "syncer":
             readable.append(prefix(run, "fragment", EVERYONE))
-        for kind in sorted(DIAGNOSTIC_KINDS | RECEIVES_BY_NAME[grant.role]):
+            received_by_name |= ADDRESSED_KINDS
+        for kind in sorted(received_by_name):
             readable += [prefix(run, kind, name), prefix(run, kind) + f"{name}-".encode()]
         return cls(grant, topic_pattern(plane, run, kinds).fullmatch, tuple(readable))
 

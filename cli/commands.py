@@ -43,7 +43,6 @@ from ..common.redaction import KeySource, KeyText, is_invitation, redact
 from ..common.run.folder import RunFolder, display_path, find_run
 from ..launcher.config import UpConfig
 from ..launcher.script_options import ScriptOptions
-from ..recipes.options import LocalOptions
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
 from .invitations import INVITATION_ARGUMENT, JoinCommand, invite, read_invitation
 from .keys_command import keys
@@ -60,7 +59,6 @@ _REDIS_TO_READ = click.option(
     "--redis",
     help="Redis URL, such as redis://HOST:6379/0. Defaults to the Redis of the local `diloco up`.",
 )
-_LENGTH_DEFAULTS = {"epochs": "1 with --model, unless --steps is given"}
 _BUILT_IN_ONLY = "applies only to the built-in learner, not to a COMMAND"
 _NEEDS_FOLDER = "applies only to a Hugging Face folder; pass --to FOLDER"
 _RUN_ARGUMENT = click.argument("run", metavar="[RUN]", default="")
@@ -118,12 +116,11 @@ def _open_log(context: click.Context, process: str, config: Any, **more: Any) ->
 
 @group.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", metavar="[-- COMMAND]", nargs=-1)
-@options_of(RunSettings, leave_out=(*LAB_ONLY, *SYNCER_ONLY), defaults={"run": "date and time", **_LENGTH_DEFAULTS})
+@options_of(RunSettings, leave_out=(*LAB_ONLY, *SYNCER_ONLY), defaults={"run": "date and time"})
 @options_of(TaskSettings)
 @options_of(SyncerConfig, "max_time")
-@options_of(LocalOptions, leave_out=("model",))
 @options_of(ScriptOptions)
-@options_of(UpConfig, leave_out=(*LocalOptions.types(), *ScriptOptions.types()))
+@options_of(UpConfig, leave_out=tuple(ScriptOptions.types()))
 @click.pass_context
 def up(context: click.Context, /, **_options: Any) -> int:
     """Train on this machine, with one process per component.
@@ -174,9 +171,8 @@ def broker(context: click.Context, /, **options: Any) -> int:
     is_flag=True,
     help="Train a custom model that the learners supply through join(). Defaults to the built-in language model.",
 )
-@click.option("--data-archive", type=PATH, hidden=True)
 @click.option("--check", is_flag=True, help="Validate the settings, model and data of a new run, then exit.")
-@options_of(RunSettings, leave_out=LAB_ONLY, defaults=_LENGTH_DEFAULTS)
+@options_of(RunSettings, leave_out=LAB_ONLY)
 @options_of(TaskSettings)
 @click.pass_context
 def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
@@ -208,25 +204,18 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
     "--name", help="Learner name, unique within the run. Defaults to a name derived from the key and host name."
 )
 @options_of(LearnerConfig, leave_out=("name", "share_model"))
-@options_of(LocalOptions, "model")
 @click.option(
     "--share-model",
     is_flag=True,
-    help="Upload the weights of your own --model, or of the COMMAND of `diloco join`, if the run has none yet. The hub "
-    "and all members can then read them.",
+    help="Let the COMMAND of `diloco join` upload its initial weights if the run has none yet. The hub and all members "
+    "can then read them.",
 )
 @options_of(UpConfig, "data", "device")
-@click.option(
-    "--save-state/--no-save-state",
-    default=True,
-    show_default=True,
-    help="Save the built-in learner's optimizer state and data position, and restore them after a restart.",
-)
 @click.option(
     "--save-model/--no-save-model",
     default=True,
     show_default=True,
-    help="At the end of the run, save the built-in learner's final model or adapter to a new folder in --dir.",
+    help="At the end of the run, save the built-in learner's final model to a new folder in --dir.",
 )
 @options_of(ScriptOptions)
 @click.option(
@@ -236,8 +225,7 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 def learner(context: click.Context, /, command: tuple[str, ...], **options: Any) -> int:
     """Join a run at a broker's address, and train its model.
 
-    All settings come from the run. With a Hugging Face model, each learner can have its own --data. Press Ctrl-C to
-    leave the run at any time; the other learners continue.
+    All settings come from the run. Press Ctrl-C to leave the run at any time; the other learners continue.
 
     With a COMMAND, that script is the learner, and its Hugging Face or Lightning Trainer joins automatically. The exit
     codes match the built-in learner's, even under torchrun: 0 only if the run finished, 143 after SIGTERM, and
@@ -278,12 +266,11 @@ def _run_learner(context: click.Context, command: tuple[str, ...], options: dict
         from ..recipes.main import main as run_learner
         from ..recipes.terminal import show_sentences
 
-    work = {name: options[name] for name in ("data", "device", "save_state", "save_model")}
+    work = {name: options[name] for name in ("data", "device", "save_model")}
     work["threads"] = options["threads"] or usable_cores()
-    local = LocalOptions.of(options)
     show_sentences()
-    _open_log(context, config.name, config, **work, model=local.model)
-    return run_learner(config, **work, local=local, is_named=bool(options["name"]))
+    _open_log(context, config.name, config, **work)
+    return run_learner(config, **work)
 
 
 @group.command(
@@ -328,8 +315,7 @@ def join(context: click.Context, /, invitation: tuple[str, ...], command: tuple[
     type=PATH,
     help="Output folder for evaluations.jsonl, usually the run's folder. Defaults to the working directory.",
 )
-@options_of(LocalOptions)
-@options_of(UpConfig, "data", "eval_every")
+@options_of(UpConfig, "data", "eval_every", "eval_device")
 @click.option("--report", is_flag=True, help="At the end of the run, write report.html and print a summary.")
 @click.pass_context
 def evaluator(context: click.Context, /, **options: Any) -> int:
@@ -343,8 +329,7 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
 
     own = resolve_name(options["run"], None, options["key"], "observer", "learner", otherwise="evaluator")
     config = LearnerConfig.of(options | own)
-    local = LocalOptions.of(options)
-    _open_log(context, "evaluator", config, data=options["data"], eval_every=options["eval_every"], **vars(local))
+    _open_log(context, "evaluator", config, **{name: options[name] for name in ("data", "eval_every", "eval_device")})
     os.nice(_EVALUATOR_NICENESS)  # before importing torch, which would take a second of CPU time from the learners
     make_stdout_expendable()
     with loading():
@@ -352,7 +337,7 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
             from ..launcher.final_report import evaluate_and_report as run_evaluator
         else:
             from ..recipes.evaluator import main as run_evaluator
-    return run_evaluator(config, options["data"], options["eval_every"], local)
+    return run_evaluator(config, options["data"], options["eval_every"], options["eval_device"])
 
 
 @group.command()
@@ -492,20 +477,13 @@ def status(run: str, redis: str | None, storage: str, *, watch: bool, as_json: b
 @group.command()
 @_FOLDER_ARGUMENT
 @click.option("--prompt", default="def ", show_default=True, help="Prompt for the model to continue.")
-@click.option(
-    "--bytes",
-    "length",
-    type=int,
-    default=200,
-    show_default=True,
-    help="Number of bytes to generate; with --model, the maximum number of tokens.",
-)
+@click.option("--bytes", "length", type=int, default=200, show_default=True, help="Number of bytes to generate.")
 @click.option("--seed", type=int, default=0, show_default=True, help="Random seed for sampling.")
 def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     """Generate text with the global model of a run.
 
     RUN is a run name or folder. Defaults to the most recent run in runs/. An unfinished run uses its last published
-    model. Runs with a custom model (--own-model) are not supported.
+    model. Only runs of the built-in learner are supported.
 
     Example: diloco sample my-run --prompt "import " --bytes 500
     """
@@ -523,7 +501,7 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     "--to",
     type=PATH,
     help="Where to write the model: a .safetensors file, - for the same on standard output, or a folder for "
-    "from_pretrained(). Defaults to a path in the run's folder: a folder if the run used --model, or else a file.",
+    "from_pretrained(). Defaults to a file in the run's folder, or with --merge or --model, to a folder there.",
 )
 @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model and write the full model.")
 @click.option("--model", default="", help="Hub name or folder of the original model. Defaults to the run's model.")
@@ -576,10 +554,10 @@ def _export_to_stdout(folder: RunFolder, kept: KeptModel | None) -> None:
 
 
 def _export(folder: RunFolder, to: Path | None, model: str, kept: KeptModel | None, *, merge: bool) -> None:
-    from ..launcher.final_report import export_folder, export_model, exports_as_folder
+    from ..launcher.final_report import export_folder, export_model, is_folder_name
 
     is_file = to is not None and to.suffix == ".safetensors"
-    if not is_file and (merge or model or exports_as_folder(folder, to)):
+    if not is_file and (merge or model or is_folder_name(to)):
         echo(display_path(export_folder(folder, to, model, merge=merge, kept=kept)))
         return
     reject_options(("model", "merge"), _NEEDS_FOLDER)

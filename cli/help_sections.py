@@ -22,7 +22,7 @@ COMMANDS = {
     "Plan a run": "plan",
 }
 COMMON_OPTIONS = {
-    "up": "--run --learners --steps --epochs --max-time --device --data --model --lora --resume",
+    "up": "--run --learners --steps --epochs --max-time --device --data --resume",
     "syncer": "--broker --run --steps --epochs --max-time --learners --own-model --key --storage --redis",
     "learner": "--broker --key --device --data --name --run",
     "join": "--device --data --name",
@@ -30,23 +30,21 @@ COMMON_OPTIONS = {
 }
 """The options that each command's help lists first. Commands that are not named here have no sections."""
 SHORT_HELP = {
-    "up": """--via --advertise --host --wait-for --share-data --batch-sequences --sequence-length --inner-lr
+    "up": """--via --advertise --host --wait-for --batch-sequences --sequence-length --inner-lr
         --private-data --sync-every""",
 }
 """These commands' `--help` lists only the common options and those named here. `--help-all` lists every option."""
 OPTIONS = {
-    "Other machines": "--via --advertise --host --wait-for --share-data",
+    "Other machines": "--via --advertise --host --wait-for",
     "Training": """--task --data --init --seed --batch-sequences --sequence-length --inner-lr --inner-optimizer
         --layers --width""",
-    "Your own script": "--private-data --local --join-options",
-    "Hugging Face models": """--model --revision --lora --lora-alpha --lora-targets --columns
-        --gradient-accumulation --gradient-checkpointing --share-model""",
-    "Evaluation": "--evaluator --eval-every --eval-data --eval-device --eval-sequences --hold-out",
+    "Your own script": "--private-data --local --join-options --share-model",
+    "Evaluation": "--evaluator --eval-every --eval-device",
     "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap
         --max-lead --gamma""",
     "Merge, outer optimizer and adoption": """--weighting --flatten-gain --outer-lr --outer-momentum --outer-optimizer
         --adopt --compensation --exclude-outliers""",
-    "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --save-state --lease-seconds
+    "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --lease-seconds
         --save-model --keep-serving --serve-finished --join-timeout --orphan-timeout --notice-seconds""",
     "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",
     "Monitoring and output": "--dashboard --dashboard-port --metrics-address --tensorboard --json --tape",

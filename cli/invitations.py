@@ -87,7 +87,7 @@ def invite(folder: RunFolder, invitee: str, *, revoke: bool) -> None:
     """Print the invitation with which other machines join a run.
 
     RUN is the name or folder of a run that was started with --via, --advertise or --host. Defaults to the most recent
-    run in runs/. The invitation is a secret: its holder can read the model and any shared data, and can contribute.
+    run in runs/. The invitation is a secret: its holder can read the model and contribute.
 
     Example: diloco invite my-run
 

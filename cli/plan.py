@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..common.config import SYNC_EVERY_NAMES, USUAL_SYNC_EVERY, RunSettings, TaskSettings, flag
+from ..common.config import SYNC_EVERY_NAMES, USUAL_SYNC_EVERY, RunSettings, flag
 from ..common.errors import SettingError
 from ..common.net.capacity import describe_traffic
 from ..common.printable import json_line, table
@@ -16,9 +16,8 @@ from ..common.process.loading import loading
 from ..common.process.stdio import echo
 from ..common.units import bit_rate, size
 from ..monitor.plan.request import PlanRequest
-from ..recipes.options import LocalOptions
 from .environment import EnvironmentCommand
-from .options_from_settings import AS_JSON, explicit_options, options_of
+from .options_from_settings import AS_JSON, options_of, reject_options
 
 if TYPE_CHECKING:
     from ..monitor.plan.forecast import Forecast
@@ -34,7 +33,14 @@ def _parameter_count(_context: click.Context, _option: click.Parameter, text: st
 
 
 @click.command(cls=EnvironmentCommand)
-@options_of(TaskSettings, "model", "revision", "lora", "lora_targets")
+@click.option(
+    "--model", default="", help="Causal language model to train: a name on the Hugging Face Hub, or a folder."
+)
+@click.option("--revision", default="", help="Branch, tag or commit of --model on the Hub.")
+@click.option("--lora", type=click.IntRange(0, 4096), default=0, help="Rank of a LoRA adapter. 0 = train all weights.")
+@click.option(
+    "--lora-targets", default="", help="Comma-separated modules to adapt, or all-linear. Defaults to peft's choice."
+)
 @click.option(
     "--params",
     metavar="NUMBER",
@@ -43,7 +49,7 @@ def _parameter_count(_context: click.Context, _option: click.Parameter, text: st
 )
 @options_of(PlanRequest, leave_out=("params",))
 @AS_JSON
-def plan(*, as_json: bool, **options: Any) -> None:
+def plan(model: str, revision: str, lora: int, lora_targets: str, *, as_json: bool, **options: Any) -> None:
     """Recommend settings for your machines, and predict the run.
 
     Prints the sync interval, each machine's merged share, join time and traffic, the syncer's merge time, memory and
@@ -52,32 +58,24 @@ def plan(*, as_json: bool, **options: Any) -> None:
     Example: diloco plan --params 1e9 --step-seconds 2 --machines "3:rtt_ms=100,up_mbit=50,down_mbit=200 4:slowdown=2"
     """
     request = PlanRequest.of(options)
-    task = TaskSettings.of(options)
-    if bool(request.params) == bool(task.model):
+    if bool(request.params) == bool(model):
         raise SettingError("give the model either as --model NAME or as its size, such as --params 1e9")
+    if not model:
+        reject_options(("revision", "lora", "lora_targets"), "needs --model; with --params, count only what is trained")
+    if not lora:
+        reject_options(["lora_targets"], "needs --lora with the adapter's rank")
     if request.sync_every > max(request.steps, USUAL_SYNC_EVERY):
         raise SettingError(
             f"--sync-every {request.sync_every} is longer than the run's {request.steps} --steps; lower it, or plan a "
             "longer run"
         )
     with loading():
+        from ..launcher.pretrained import trainable_size
         from ..monitor.plan.forecast import ASSUMED_TENSORS, forecast
 
-    size = _trainable_size() if task.model else (round(request.params), ASSUMED_TENSORS)
-    result = forecast(request, *size, is_lora=bool(task.lora))
+    size = trainable_size(model, revision, lora, lora_targets) if model else (round(request.params), ASSUMED_TENSORS)
+    result = forecast(request, *size, is_lora=bool(lora))
     echo(json_line(asdict(result)) if as_json else _describe(result, request))
-
-
-def _trainable_size() -> tuple[int, int]:
-    """Return the numbers of trainable parameters and tensors of --model."""
-    from ..recipes.huggingface_task import HuggingFaceTask
-    from ..recipes.pretrained import new_task_settings
-
-    settings = new_task_settings(explicit_options(click.get_current_context()))
-    task = HuggingFaceTask(settings, local=LocalOptions(model=settings.model))
-    task.check()
-    sizes = [parameter.numel() for parameter in task.skeleton().parameters() if parameter.requires_grad]
-    return sum(sizes), len(sizes)
 
 
 def _describe(run: Forecast, request: PlanRequest) -> str:

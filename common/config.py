@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import operator
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cache
@@ -85,27 +86,12 @@ SILENT_HEARTBEATS = 3
 """A peer is considered lost after this many heartbeat intervals of silence."""
 RETURN_SECONDS = 30.0
 """The end of a run waits for a lost learner until it has been silent for this long."""
-DERIVED = ("model_commit", "model_signature", "start_step", "shares_job")
-"""Settings without an option: they are derived from --model, from --init, or from the first learner's script."""
+DERIVED = ("model", "start_step", "shares_job")
+"""Settings without an option: they come from a stored run, from --init, or from the first learner's script."""
 LAB_ONLY = ("gamma", "weighting")
 """Settings that are options only in `diloco-lab`. `--preset paper` selects the paper's weighting."""
 SYNCER_ONLY = ("max_lead", "exclude_outliers")
 """Settings that are options of `diloco syncer`, but not of `diloco up`, where `--preset` selects them."""
-MODEL_SETTINGS = (
-    "model",
-    "revision",
-    "lora",
-    "lora_alpha",
-    "lora_targets",
-    "gradient_accumulation",
-    "gradient_checkpointing",
-    "columns",
-    "hold_out",
-    "eval_sequences",
-    "model_commit",
-    "model_signature",
-)
-"""Task settings that apply only with --model."""
 FLAGS = {
     "directory": "--dir",
     "join_timeout_seconds": "--join-timeout",
@@ -150,6 +136,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
 """Overrides of the defaults, for Decoupled DiLoCo (arXiv 2604.21428), Streaming DiLoCo (arXiv 2501.18512) and DiLoCo
 (arXiv 2311.08105). The first paper gives no values for the outer optimizer, so they are DiLoCo's.
 docs/method/departures.md lists the remaining differences."""
+FINE_TUNING_PAGE = "docs/train/fine-tuning.md"
 ENV_PREFIX = "DILOCO_"
 RESTART_VARIABLE = "DECOUPLED_DILOCO_RESTARTED"
 """Set by `diloco up` for a copy of the command that continues a run, and may find its own earlier files."""
@@ -281,8 +268,8 @@ class RunSettings(Settings):
     seed: int = setting(0, at_least=0, at_most=2**53 - 1)
     """Random seed for the initial model, each learner's batches and the validation windows."""
     steps: int = setting(432, at_least=1, at_most=MAX_STEPS)
-    """Length of the run in global steps (T), each of which is one inner step of a typical learner. If omitted, --model
-    trains for one epoch, and a run of your own scripts uses the length that its first learner declares."""
+    """Length of the run in global steps (T), each of which is one inner step of a typical learner. If omitted, a run of
+    your own scripts uses the length that its first learner declares."""
     epochs: float = setting(0.0, at_least=0, at_most=MAX_EPOCHS)
     """Length of the run in passes over --data, such as 3 or 0.5, instead of --steps. The built-in learners share that
     work."""
@@ -440,89 +427,48 @@ def check_schedule(sync_every: int, fragments: int, overlap: int) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class TaskSettings(Settings):
-    """Settings of the built-in learner's task: training a byte-level transformer or a Hugging Face model."""
+    """Settings of the built-in learner's task, which by default trains a byte-level transformer."""
 
     task: str = "text"
-    """Task to train. text = language modeling, with --model or else a small byte-level transformer. Installed packages
-    may add other tasks."""
+    """Task to train. text = language modeling, with a small byte-level transformer. Installed packages may add other
+    tasks."""
     layers: int = setting(4, at_least=1, at_most=256)
-    """Number of transformer blocks (without --model)."""
+    """Number of transformer blocks."""
     width: int = setting(128, at_least=32, at_most=65_536)
-    """Hidden size of the transformer (without --model). Must be a multiple of 32, the attention head size."""
+    """Hidden size of the transformer. Must be a multiple of 32, the attention head size."""
     sequence_length: int = setting(128, at_least=1, at_most=65_536)
-    """Length of a training sequence in tokens. Without --model a token is a byte; with it the default is 512."""
+    """Length of a training sequence in tokens (bytes)."""
     batch_sequences: int = setting(16, at_least=1, at_most=65_536)
-    """Sequences per batch on each learner. With --model the default is 4."""
+    """Sequences per batch on each learner."""
     inner_optimizer: InnerOptimizerName = "adamw"
     """Inner optimizer. muon: Muon for the hidden weight matrices and AdamW for all other parameters, with the same
     --inner-lr; it requires PyTorch 2.9 or later."""
     inner_lr: float = setting(1.5e-3, above=0)
     """Peak learning rate of the inner optimizer (5 times this for the embeddings, head and gains of the byte-level
     model). It warms up over a learner's first 20 steps, but at most a tenth of a run in epochs, and decays to zero at
-    the end. With --model the default is 2e-5, or 2e-4 with --lora."""
+    the end."""
     model: str = ""
-    """Causal language model to fine-tune: a name on the Hugging Face Hub, or a folder."""
-    revision: str = ""
-    """Branch, tag or commit of --model on the Hub. The run pins the commit. Defaults to the model's default branch."""
-    lora: int = setting(0, at_least=0, at_most=4096)
-    """Rank of a LoRA adapter to train while --model stays frozen. 0 = train all weights."""
-    lora_alpha: int = setting(0, at_least=0, at_most=65_536)
-    """LoRA scaling: the adapter's output is multiplied by alpha / rank. 0 = twice the rank."""
-    lora_targets: str = ""
-    """Comma-separated modules to adapt, or all-linear. Defaults to peft's choice, such as q_proj,v_proj."""
-    gradient_accumulation: int = setting(1, at_least=1, at_most=65_536)
-    """With --model: number of micro-batches of --batch-sequences in each inner step."""
-    gradient_checkpointing: bool = False
-    """With --model: recompute activations in the backward pass, to save memory."""
-    columns: str = ""
-    """With --model: the columns of --data that hold text, messages, prompt or completion, if they have different
-    names. Example: prompt=question,completion=answer."""
-    hold_out: bool = True
-    """With --model: hold out 5% of the rows of --data for evaluation. Disabled by --eval-data."""
-    eval_sequences: int = setting(32, at_least=1, at_most=1_000_000)
-    """With --model: maximum number of sequences in each evaluation."""
-    model_commit: str = ""
-    """The pinned commit of a hub model."""
-    model_signature: str = ""
-    """Comma-separated name=value pairs: the numbers in the model's configuration, and hashes of its tokenizer."""
+    """The --model of a run of version 0.8.0. It is read only to tell such a run from one of the byte-level model."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_name("--task", self.task)
         if self.width % 32:
             raise SettingError(f"--width must be a multiple of 32, not {self.width}")
-        changed = [f.name for f in fields(self) if getattr(self, f.name) != f.default]
-        for name in changed:
-            if name in MODEL_SETTINGS and not self.model:
-                raise SettingError(f"{flag(name)} needs --model; add it, or omit {flag(name)}")
-            if name in ("task", "layers", "width") and self.model:
-                raise SettingError(f"{flag(name)} has no effect with --model; omit one of them")
-            if name in ("lora_alpha", "lora_targets") and not self.lora:
-                raise SettingError(f"{flag(name)} needs --lora with the adapter's rank")
-        if not re.fullmatch(r"([0-9a-f]{40})?", self.model_commit):
-            raise SettingError("the pinned revision of --model is not a commit hash")
-        if not re.fullmatch(r"((text|messages|prompt|completion)=[^,=]+(,|$))*", self.columns):
+
+    def check_supported(self, run: str) -> None:
+        """Raise SettingError if `run` used the fine-tuning trainer of version 0.8.0, which has been removed."""
+        if self.model:
+            export = shlex.join(["diloco", "export", run, "--model", self.model, "--merge", "--to", "exported"])
             raise SettingError(
-                f"--columns {self.columns} must map text, messages, prompt or completion to columns of the data, "
-                "as in prompt=question,completion=answer"
+                f"{run} was started with --model, which this version no longer trains. Export its weights on the hub "
+                f"with `{export}`, and continue with `diloco up -- trl sft --model_name_or_path exported ...`; see "
+                f"{FINE_TUNING_PAGE}"
             )
 
     @property
-    def resolved_lora_alpha(self) -> int:
-        return self.lora_alpha or 2 * self.lora
-
-    @property
-    def column_names(self) -> dict[str, str]:
-        return dict(re.findall(r"(\w+)=([^,]+)", self.columns))
-
-    @property
-    def sequences_per_step(self) -> int:
-        return self.batch_sequences * self.gradient_accumulation
-
-    @property
     def tokens_per_step(self) -> int:
-        """The number of tokens per inner step; an upper bound with --model."""
-        return self.sequences_per_step * self.sequence_length
+        return self.batch_sequences * self.sequence_length
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -588,8 +534,6 @@ class SyncerConfig(Settings):
     """SHA-256 of the run's dataset. Every learner's hash must match."""
     needs_data: bool = False
     """Whether the built-in task trains on --data, rather than on default data that every machine has."""
-    data_archive: Path | None = None
-    """The archive that `diloco up --share-data` has written, for learners to fetch."""
     open_length: bool = False
     """Whether `settings.steps` is only a default, which the first learner may override."""
     learners: int = setting(0, at_least=0, at_most=10_000)
@@ -663,8 +607,8 @@ class LearnerConfig(Settings):
     notice_seconds: float = setting(25.0, at_least=0, at_most=86_400)
     """Seconds that a learner may spend uploading its unmerged work when it leaves mid-run, for example on SIGTERM."""
     directory: Path | None = None
-    """Folder for the final model, shared data and the learner's state, and for the global model if the learner loses
-    contact with the run. Defaults to the working directory."""
+    """Folder for the final model, and for the global model if the learner loses contact with the run. Defaults to the
+    working directory."""
     key: KeySource | None = None
     """Key file from `diloco keys new`, or its text, if the broker requires keys. It also determines the run's name."""
     tape: Path | None = None

@@ -9,7 +9,6 @@ from typing import Any
 
 from ..common.config import KEEP_GB_BOUNDS, PresetName, RunSettings, setting
 from ..common.errors import SettingError
-from ..recipes.options import LocalOptions, is_hub_dataset
 from .script_options import ScriptOptions
 
 ROUTE_OPTIONS = ("host", "advertise", "via")
@@ -18,7 +17,7 @@ _HOST_AND_PORT = r"(?P<host>\w[\w.-]*|\[[0-9a-fA-F:.]+\])(?::(?P<port>[1-9]\d{0,
 
 
 @dataclass(frozen=True, kw_only=True)
-class UpConfig(LocalOptions, ScriptOptions):
+class UpConfig(ScriptOptions):
     """Configuration of `diloco up`: learners, hardware, data, ports and output."""
 
     preset: PresetName = "decoupled"
@@ -57,14 +56,11 @@ class UpConfig(LocalOptions, ScriptOptions):
     """Seconds between evaluations of the global model on a sample of the validation data."""
     evaluator: bool = True
     """Run an evaluator, which computes the global model's validation loss."""
+    eval_device: str = ""
+    """Device on which the global model is evaluated. Defaults to --device with `diloco up`, and otherwise to auto."""
     data: Path | None = None
-    """Training data: a text file or a folder of text files. Defaults to the source code of Python's standard library.
-    With --model: text, JSONL, CSV or Parquet files, or a dataset on the Hugging Face Hub as
-    OWNER/NAME[:SUBSET[:SPLIT]].
-    """
-    share_data: bool = False
-    """Send --data, a file or folder of up to 256 MiB, to learners that join without their own. Anyone with a learner
-    key can then read it.
+    """Training data of the built-in learner: a text file or a folder of text files. Defaults to the source code of
+    Python's standard library.
     """
     init: Path | None = None
     """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. RUN@STEP or RUN@best
@@ -136,8 +132,8 @@ class UpConfig(LocalOptions, ScriptOptions):
     def remembered(self) -> dict[str, Any]:
         """Return the values that settings.json stores for --resume."""
         names = ["learners", "device", "threads", "eval_every", "eval_device", "evaluator", "tape", "memory_gb"]
-        paths = {"data": self.data, "eval_data": self.eval_data, "init": self.init}
-        names += ["metrics_address", "tensorboard", "keep_gb", "wait_for", "share_data", *ScriptOptions.types()]
+        paths = {"data": self.data, "init": self.init}
+        names += ["metrics_address", "tensorboard", "keep_gb", "wait_for", *ScriptOptions.types()]
         values = {name: getattr(self, name) for name in (*names, *ROUTE_OPTIONS)}
         return values | {name: None if path is None else _absolute(path) for name, path in paths.items()}
 
@@ -163,5 +159,5 @@ def parse_advertise(advertise: str) -> tuple[str, int]:
 
 def _absolute(path: Path) -> str:
     """Return a form of `path` that is valid in any working directory."""
-    is_remote = is_hub_dataset(path) or ":/" in str(path)
+    is_remote = ":/" in str(path)
     return str(path if is_remote else path.absolute())

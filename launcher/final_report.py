@@ -36,7 +36,6 @@ from ..monitor.learner_rows import shown_learners
 from ..monitor.read_status import RunSource, RunStatus, read_summary
 from ..monitor.watch import efficiency_rows, logged_rows
 from ..monitor.worth import describe_worth
-from ..recipes.options import NO_OPTIONS, LocalOptions
 from ..syncer.storage.backend import open_storage, reported
 from ..syncer.storage.catalog import KeptModel, Wanted, find_model
 
@@ -61,11 +60,12 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
     """Print the metrics as a table, without those that are unknown."""
     shown = status.results()
     rows = Table(title=f"run {shown['run']}", title_justify="left", box=None, show_header=False, padding=(0, 2, 0, 0))
-    unit = " nats per token" if "perplexity_last" in shown else " nats per byte"
-    for label, key, suffix in (("validation loss", "val_loss", unit), ("perplexity", "perplexity", "")):
-        first, last = shown.get(f"{key}_first"), shown.get(f"{key}_last")
-        if last is not None:
-            rows.add_row(label, f"{last:.3f}{suffix}" + ("" if first is None else f" (began at {first:.3f})"))
+    first = shown["val_loss_first"]
+    last = shown["val_loss_last"]
+    if last is not None:
+        rows.add_row(
+            "validation loss", f"{last:.3f} nats per byte" + ("" if first is None else f" (began at {first:.3f})")
+        )
     for label, text in logged_rows(status):
         rows.add_row(label, text)
     if status.training_loss is not None:
@@ -186,8 +186,7 @@ def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) ->
     """Write a finished run's report, and print its metrics and a sample of generated text. `data` is --data."""
     save_report(folder, console)
     show_summary(read_summary(folder), console)
-    if not LocalOptions.of_run(folder.setup()).model:  # a sample of a large model would take minutes
-        _show_sample(folder, console, "def " if data is None else "\n")
+    _show_sample(folder, console, "def " if data is None else "\n")
     show_verdict(RunSource.of_summary(folder), console)
     files = ", ".join(name for name in _RESULT_FILES if (folder.path / name).exists())
     console.print(f"in {folder.name}: {files}", soft_wrap=True)
@@ -217,26 +216,6 @@ def _bytes_in(directory: Path) -> int:
     return total
 
 
-def save_final_folder(folder: RunFolder) -> str:
-    """Save the result of a finished --model run for peft or transformers. Return the line to print, if any.
-
-    A failure is only a warning, because the run's model file holds the same weights.
-    """
-    task = folder.setup().task
-    if task is None or not task.model:
-        return ""
-    from ..recipes.saved_model import save_result
-
-    try:
-        return save_result(task, folder.path, lambda target: export_folder(folder, target))
-    except SettingError as error:
-        return f"warning: {error}; the weights are saved, so {_how_to_export(folder)}"
-
-
-def _how_to_export(folder: RunFolder) -> str:
-    return f"export them with: diloco export {shlex.quote(folder.name)} --to FOLDER"
-
-
 def _show_sample(folder: RunFolder, console: PlainConsole, prompt: str) -> None:
     with suppress(SettingError):  # not all tasks can generate text
         text = sample_text(folder, prompt, _SAMPLE_BYTES)
@@ -246,7 +225,7 @@ def _show_sample(folder: RunFolder, console: PlainConsole, prompt: str) -> None:
         console.rule(style="dim")
 
 
-def evaluate_final_model(folder: RunFolder, data: Path | None, local: LocalOptions | None = None) -> None:
+def evaluate_final_model(folder: RunFolder, data: Path | None, device: str = "") -> None:
     """Run the final and initial evaluations of a finished run if the evaluator missed them. `data` is --data."""
     setup = folder.setup()
     t = folder.summary()["t"]
@@ -256,18 +235,18 @@ def evaluate_final_model(folder: RunFolder, data: Path | None, local: LocalOptio
 
     from ..common.tensors.device import select_device
     from ..recipes.catalogue import make_task
-    from ..recipes.evaluator import Evaluator
+    from ..recipes.evaluator import PARTS, Evaluator
     from .export import load_weights
 
-    task = make_task(setup.task, data, local or LocalOptions.of_run(setup))
+    task = make_task(setup.task, data)
     seed = setup.settings.seed
-    model = task.model_on(seed, select_device(task.local.eval_device or "auto", "--eval-device"))
+    model = task.model(seed).to(select_device(device or "auto", "--eval-device"))
     evaluator = Evaluator(folder.path, task, model, seed, start_step=setup.settings.start_step)
     versions = folder.summary().get("versions", [])
     if not evaluator.has_version_zero and evaluator.load_version_zero():
         evaluator.evaluate_in_full([REPORTED_PART], evaluator.start_step, [0] * len(versions))
     load_weights(model, folder.model)
-    evaluator.evaluate_in_full(task.parts, t, versions)
+    evaluator.evaluate_in_full(PARTS, t, versions)
 
 
 def export_model(folder: RunFolder, to: Path | None = None, kept: KeptModel | None = None) -> Path:
@@ -357,11 +336,9 @@ def export_folder(
     return target
 
 
-def exports_as_folder(folder: RunFolder, to: Path | None) -> bool:
-    """Whether `diloco export` defaults to a Hugging Face folder."""
-    if to is None:
-        return bool(LocalOptions.of_run(folder.setup()).model)
-    return to.suffix not in (".safetensors", *_PICKLED)
+def is_folder_name(to: Path | None) -> bool:
+    """Whether the --to of `diloco export` names a Hugging Face folder, and not a file."""
+    return to is not None and to.suffix not in (".safetensors", *_PICKLED)
 
 
 def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> str:
@@ -373,14 +350,14 @@ def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> s
             f"{folder.name} trains a custom model, which cannot be sampled here; use `diloco export` to write it "
             "to a file"
         )
+    setup.task.check_supported(folder.name)
     import torch
 
     from ..recipes.catalogue import make_task
     from .export import load_weights
 
-    if not setup.task.model:
-        torch.set_num_threads(1)  # single-byte steps are too small to benefit from threads
-    task = make_task(setup.task, None, LocalOptions.of_run(setup))
+    torch.set_num_threads(1)  # single-byte steps are too small to benefit from threads
+    task = make_task(setup.task)
     model = task.model(setup.settings.seed)
     load_weights(model, _newest_model(folder))
     return task.sample(model, prompt, length, seed)
@@ -407,9 +384,7 @@ def show_report(source: RunSource, to: Path | None) -> None:
 
 
 # --- diloco evaluator --report ---------------------------------------------------------------------------------------
-def evaluate_and_report(
-    config: LearnerConfig, data: Path | None, eval_every_seconds: float, local: LocalOptions = NO_OPTIONS
-) -> int:
+def evaluate_and_report(config: LearnerConfig, data: Path | None, eval_every_seconds: float, device: str = "") -> int:
     """Evaluate the run until it ends, then show its results as `diloco up` does; returns the exit code.
 
     A finished run is reported again, even without its syncer. The evaluator's errors propagate, and DilocoError is
@@ -431,16 +406,14 @@ def evaluate_and_report(
                     "check that --dir is the folder that its syncer writes"
                 )
             time.sleep(_POLL_SECONDS)
-        evaluate_final_model(folder, data, local)
+        evaluate_final_model(folder, data, device)
         show_results(folder, PlainConsole(), data)
-        if LocalOptions.of_run(folder.setup()).model:
-            echo(f"to use the weights, {_how_to_export(folder)}")
         log.info("reported", folder=folder.name)
 
     if folder.is_finished():
         config = replace(config, join_timeout_seconds=min(_FINISHED_JOIN_SECONDS, config.join_timeout_seconds))
     try:
-        return evaluate(config, data, eval_every_seconds, local, report)
+        return evaluate(config, data, eval_every_seconds, device, report)
     except PeerLost:
         if not folder.is_finished():
             raise

@@ -33,7 +33,7 @@ def with_new_length(setup: Setup, given: Mapping[str, Any]) -> Setup:
         return replace(setup, settings=replace(setup.settings, steps=given["steps"], epochs=0.0), open_length=False)
     if setup.task is None:
         return replace(setup, open_length=True)
-    epochs = given.get("epochs") or setup.settings.epochs or (1.0 if setup.task.model else 0.0)
+    epochs = given.get("epochs") or setup.settings.epochs
     return replace(setup, settings=replace(setup.settings, epochs=epochs), open_length=epochs > 0)
 
 

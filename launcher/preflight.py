@@ -30,8 +30,6 @@ from ..common.registry.client import check_redis
 from ..common.run.folder import RUNS, RunFolder, Setup, find_run
 from ..common.run.tensorboard import check_installed
 from ..common.tensors.fragmentation import balanced_plan
-from ..recipes.options import LocalOptions
-from ..recipes.pretrained import full_name, model_folder, new_task_settings
 from ..syncer.storage.origin import Origin, find_origin, split_init
 from .command import Command
 from .config import ROUTE_OPTIONS, UpConfig
@@ -58,7 +56,7 @@ from .run_storage import (
 )
 from .script_options import ScriptOptions, dropped_join_options
 
-_MODEL_SHAPE = ("task", "layers", "width", "model", "revision", "lora", "lora_alpha", "lora_targets")
+_MODEL_SHAPE = ("task", "layers", "width")
 """The task settings that a checkpoint's tensors depend on."""
 
 
@@ -77,44 +75,14 @@ class Prepared:
     command: Command | None = None
     """The command that learners run; None for the built-in learner."""
 
-    @property
-    def local(self) -> LocalOptions:
-        return _local_options(self.setup, self.config)
 
+def _check_optimizer(setup: Setup, config: UpConfig) -> None:
+    """Check that the built-in learners can use Muon, if it is selected. The default needs no check, and so no torch."""
+    if config.learners and setup.task is not None and setup.task.inner_optimizer == "muon":
+        from ..recipes.catalogue import make_task
 
-def _local_options(setup: Setup, config: UpConfig) -> LocalOptions:
-    derived = {"model": setup.task.model if setup.task else "", "eval_device": config.eval_device or config.device}
-    return LocalOptions.of(vars(config) | derived)
-
-
-def _check_task(setup: Setup, config: UpConfig) -> None:
-    """Check the optimizer and the data, and download the weights of --model here, where the user sees the progress."""
-    from ..recipes.catalogue import make_task
-    from ..recipes.data_archive import check_shareable
-    from ..recipes.huggingface_task import HuggingFaceTask
-
-    if config.share_data:
-        check_shareable(config.data, setup.task)
-    if setup.task is None:
-        return
-    task = make_task(setup.task, config.data, _local_options(setup, config))
-    if config.learners and setup.task.inner_optimizer == "muon":  # the default needs no check, which would load torch
-        task.optimizers(task.skeleton() if isinstance(task, HuggingFaceTask) else task.model(setup.settings.seed))
-    if isinstance(task, HuggingFaceTask):
-        used = [*([task.data] if config.learners else []), *([task.evaluation_data] if config.evaluator else [])]
-        if used and config.data:
-            task.check_owners_data()
-        if setup.settings.epochs and config.data:
-            task.check_countable()
-        task.skeleton()
-        if warning := next((data.warning for data in used if data.warning), ""):
-            echo(f"diloco: {warning}", err=True)
-        model_folder(setup.task, setup.task.model, weights=bool(used))
-        steps = setup.settings.steps
-        learners = max(config.learners, config.wait_for)
-        if config.learners and not setup.settings.epochs and (passes := task.passes(steps * learners)):
-            length = f"--steps {steps} with {flag('wait_for' if learners > config.learners else 'learners')} {learners}"
-            echo(f"diloco: {length} makes about {passes:.3g} passes over the data", err=True)
+        task = make_task(setup.task, config.data)
+        task.optimizers(task.model(setup.settings.seed))
 
 
 def prepare(given: Mapping[str, Any]) -> Prepared:
@@ -127,8 +95,6 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
         SettingError: A check failed.
     """
     config = UpConfig.of(given)
-    if config.model and sys.stderr.isatty():  # importing the libraries alone can take ten seconds
-        echo("checking the model and the data", err=True)
     if config.resume is not None:
         return _resume(config.resume, given)
     if stored := stored_setup(config.storage):
@@ -137,8 +103,8 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
             "or choose a different --storage"
         )
     if (origin := find_origin(config.init, (config.directory, config.storage))) is not None:
-        # The old run's other machines may be gone, and a new run shares nothing unless asked to.
-        given = {"share_data": False, "wait_for": 0, "via": "", **given, "init": origin.init}
+        # The old run's other machines may be gone.
+        given = {"wait_for": 0, "via": "", **given, "init": origin.init}
         config = _with_remembered(origin.folder.setup() if origin.folder else origin.setup, given)
         command = _inherited_command(origin.folder, origin.setup, given, config)
         own_model = origin.setup.task is None
@@ -147,19 +113,18 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
         is_hub_without_task = not config.learners and not _task_options(given)
         own_model = command is not None or is_hub_without_task
     _check_script_options(given, command)
-    has_only_remote_data = bool(config.model) and not (config.data or config.eval_data)
-    if own_model or has_only_remote_data:
+    if own_model:
         config = replace(config, evaluator=False)
     learners = given.get("quorum") if config.is_hub else config.learners
     setup = new_setup({"run": new_name(), **given, "own_model": own_model}, learners, config.remembered())
     setup = mark_applied(setup, given)
     config.check(setup.settings)
     _check_exporters(config)
-    if origin is not None and setup.task is not None and not setup.task.model:
+    if origin is not None and setup.task is not None:
         setup = replace(setup, data_hash=_hash_text(config.data, setup.task))
         if config.data is None and setup.data_hash != origin.setup.data_hash:
             raise SettingError(f"{origin.setup.settings.run} was not trained on the default text; pass its --data")
-    _check_task(setup, config)
+    _check_optimizer(setup, config)
     config = _with_ports(config, setup.settings.run, {})
     folder = create_run(config.directory or RUNS / setup.settings.run, setup, config.storage)
     setup = replace(setup, storage=folder.setup().storage)
@@ -168,7 +133,7 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
 
 def _task_options(given: Mapping[str, Any]) -> list[str]:
     """Return the given options that apply only to the built-in learner."""
-    return [flag(name) for name in (*TaskSettings.types(), *LocalOptions.types(), "data", "epochs") if name in given]
+    return [flag(name) for name in (*TaskSettings.types(), "eval_device", "data", "epochs") if name in given]
 
 
 def _given_command(given: Mapping[str, Any], config: UpConfig) -> Command | None:
@@ -192,7 +157,7 @@ def _check_script_options(given: Mapping[str, Any], command: Command | None) -> 
 def _with_remembered(setup: Setup, given: Mapping[str, Any]) -> UpConfig:
     """Return the options with which `diloco up` started the run of `setup`, overridden by the `given` ones."""
     remembered = dict(setup.local or {})
-    for name in ("data", "eval_data", "init"):
+    for name in ("data", "init"):
         remembered[name] = Path(remembered[name]) if remembered.get(name) else None
     old_via = remembered.get("via", "")
     changes_tunnel = given.get("via", old_via) != old_via
@@ -260,11 +225,8 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         else:
             check_text(folder, setup, config.data)
             routes = {name: getattr(config, name) for name in ROUTE_OPTIONS}  # invitations depend on them
-            sharing: dict[str, Any] = {"share_data": config.share_data}
-            if config.share_data:  # the next resume must not share the original --data in place of this one
-                sharing["data"] = config.remembered()["data"]
-            setup = replace(setup, local={**(setup.local or config.remembered()), **routes, **sharing})
-        _check_task(setup, config)
+            setup = replace(setup, local={**(setup.local or config.remembered()), **routes})
+        _check_optimizer(setup, config)
         _check_exporters(config)
         config = _with_ports(config, setup.settings.run, folder.run_map())
         save_setup(folder, setup, changes_length=setup.applied_options != saved.applied_options)
@@ -353,7 +315,7 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
         change = f"from {before.known_steps} to {setup.known_steps} steps"
         echo(f"diloco: this command changes the length of run {setup.settings.run} {change}", err=True)
     has_data = given.get("data") or (setup.local or {}).get("data")
-    needs_data = setup.task is not None and bool(setup.task.model or has_data)
+    needs_data = setup.task is not None and bool(has_data)
     return SyncerConfig.of({**given, **vars(setup), "directory": folder.path / "global", "needs_data": needs_data})
 
 
@@ -367,11 +329,8 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
     options = {**preset(given.get("preset", "decoupled"), learners), **given}
     if (origin := find_origin(given.get("init"), (given.get("directory"), given.get("storage")))) is not None:
         return _setup_from(origin, options, local)
-    for name in ("init", "own_model"):
-        if given.get("model") and given.get(name):
-            raise SettingError(f"--model and {flag(name)} both choose the run's model; omit one of them")
     settings = RunSettings.of(options)
-    task = new_task_settings(options)
+    task = TaskSettings.of(options)
     if "init" in given:
         from ..syncer.storage.model_file import check_model_file
 
@@ -385,8 +344,6 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
             raise SettingError("with --own-model, learners load their own data; omit --data")
         return with_new_length(Setup(settings=settings, task=None, local=local), given)
     setup = with_new_length(Setup(settings=settings, task=task, local=local), given)
-    if task.model:  # learners may have different data, and a syncer must not load the model
-        return setup
     data_hash = _hash_text(given.get("data"), task, in_epochs=settings.epochs > 0)
     if settings.fragments:
         from ..learner.model.layout import layout_of
@@ -417,12 +374,12 @@ def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, 
     elif options.get("own_model"):
         raise SettingError(f"{old.settings.run} trains the built-in model; omit --own-model")
     else:
-        changes = {**options, "model": full_name(options["model"])} if options.get("model") else options
+        task.check_supported(origin.folder.name if origin.folder else old.settings.run)
         for name in _MODEL_SHAPE:
-            if changes.get(name, getattr(task, name)) != getattr(task, name):
+            if options.get(name, getattr(task, name)) != getattr(task, name):
                 raise SettingError(f"the checkpoint of {old.settings.run} fixes the model; omit {flag(name)}")
-        task = TaskSettings.of({**vars(task), **changes})
-        if "data" in options and not task.model:
+        task = TaskSettings.of({**vars(task), **options})
+        if "data" in options:
             data_hash = _hash_text(options["data"], task)
     setup = Setup(settings=settings, task=task, data_hash=data_hash, local=local, open_length=old.open_length)
     return with_time_limit(setup, options)  # a new run has its own clock, so the old limit does not apply
@@ -434,6 +391,8 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any], folder: 
     Raises:
         SettingError: Any other given option would change the run.
     """
+    if setup.task is not None:
+        setup.task.check_supported(where)
     if (init := split_init(given.get("init"))) is not None:
         # A restart repeats the --init that created the run. Any other one would be ignored without notice.
         source, step = init
@@ -447,8 +406,6 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any], folder: 
     implied = preset(given.get("preset", "decoupled"), setup.settings.quorum)
     if any(name not in given and getattr(setup.settings, name) != value for name, value in implied.items()):
         raise SettingError(f"{where} continues with its own settings; omit --preset")
-    if "model" in given:
-        given = {**given, "model": full_name(given["model"])}
     for name, current in {**vars(setup.settings), **(vars(setup.task) if setup.task else {})}.items():
         if name not in ("steps", "epochs") and given.get(name, current) != current:
             option = flag(name)
@@ -469,7 +426,7 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any], folder: 
 
 def check_text(folder: RunFolder, setup: Setup, data: Path | None) -> None:
     """Raise SettingError if `data` is not the corpus that the run in `folder` was started with."""
-    if setup.task is None or (not setup.task.model and _hash_text(data, setup.task) != setup.data_hash):
+    if setup.task is None or _hash_text(data, setup.task) != setup.data_hash:
         text = "this machine's standard library" if data is None else f"--data {data}"
         raise SettingError(
             f"{text} is not the corpus that {folder.name} was started with; pass the original corpus as --data"
@@ -482,7 +439,7 @@ def _hash_text(data: Path | None, task: TaskSettings, *, in_epochs: bool = False
 
     made = make_task(task, data)
     if in_epochs:
-        made.examples(Path())
+        made.examples()
     return made.data.sha256
 
 

@@ -66,8 +66,6 @@ def syncer(prepared: Prepared, redis: str) -> Program:
     options.append("--serve-finished")  # after a restart; `diloco up` itself refuses a finished run
     if config.tensorboard:
         options.append("--tensorboard")
-    if config.share_data:
-        options += ["--data-archive", str(prepared.folder.data_archive)]
     # The URL may contain a password, and other users can read command lines.
     environment = {variable("redis"): redis, outcome.VARIABLE: str(outcomes_folder(prepared.folder, "syncer"))}
     launch = _diloco(prepared, "syncer", ["syncer", *options], environment=environment)
@@ -76,7 +74,7 @@ def syncer(prepared: Prepared, redis: str) -> Program:
 
 def evaluator(prepared: Prepared) -> Program:
     config = prepared.config
-    options = _options(eval_every=config.eval_every, eval_data=config.eval_data, eval_device=prepared.local.eval_device)
+    options = _options(eval_every=config.eval_every, eval_device=config.eval_device or config.device)
     launch = _diloco(prepared, "evaluator", ["evaluator", *_run_and_inputs(prepared), *options])
     return Program("evaluator", Role.OPTIONAL, launch)
 
@@ -114,7 +112,6 @@ def _built_in_learner(prepared: Prepared, name: str, device: str) -> Program:
     threads = config.threads or max(1, usable_cores() // config.learners)
     options = [*_run_and_inputs(prepared), *_options(name=name, device=device, threads=threads), *_tape(prepared)]
     options.append("--no-save-model")  # `diloco up` saves it once
-    options.append("--share-model")  # with the user's own hub
     return Program(name, Role.LEARNER, _diloco(prepared, name, ["learner", *options], threads=threads))
 
 
@@ -170,7 +167,7 @@ def _access(prepared: Prepared, name: str) -> dict[str, str]:
 def _run_and_inputs(prepared: Prepared) -> list[str]:
     """Return the options that the built-in learners and the evaluator share."""
     run = ["--broker", broker_address(prepared), "--run", prepared.setup.settings.run]
-    return [*run, "--dir", str(prepared.folder.path), *_options(model=prepared.local.model, data=prepared.config.data)]
+    return [*run, "--dir", str(prepared.folder.path), *_options(data=prepared.config.data)]
 
 
 def _tape(prepared: Prepared) -> list[str]:

@@ -18,7 +18,6 @@ from ..common.log import Silence, get_logger
 from ..common.process import outcome
 from ..common.process.signals import DISMISS_SIGNAL, STOP_EXIT_CODES
 from ..common.redaction import redact_url
-from ..common.run.folder import display_path
 from . import programs
 from .child_processes import Child, ChildProcesses, Tail, last_line
 from .embedded_redis import EmbeddedRedis
@@ -117,11 +116,6 @@ class Supervisor:
         """Start all processes. Learners start before the evaluator, so that training begins sooner."""
         prepared = self.prepared
         config = self.prepared.config
-        if config.share_data and config.data is not None:
-            from ..recipes.data_archive import write_archive
-
-            write_archive(config.data, self.folder.data_archive)  # a copy, so that later edits reach no learner
-            self.notes.append(f"{display_path(config.data)} is shared with every learner that joins")
         if config.redis is None:
             store = EmbeddedRedis(self.folder.path / "logs", config.redis_port)
             self.add(programs.Program("redis", Role.SERVICE, store.start))

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from typing import Any
 
-from ..common.config import FIRST_LEARNER, TaskSettings
+from ..common.config import FIRST_LEARNER
 from ..common.durations import format_duration
 from ..common.errors import DilocoError, SettingError
 from ..common.log import Repeats, configure, get_logger
@@ -25,12 +25,9 @@ from ..monitor.console_without_markup import PlainConsole
 from ..monitor.dashboard.report import write_report
 from ..monitor.read_status import RunSource, RunStatus, read_summary
 from ..monitor.watch import Display, open_display
-from ..recipes.options import is_hub_dataset
-from .config import UpConfig
 from .dashboard import Dashboard
 from .final_report import (
     evaluate_final_model,
-    save_final_folder,
     save_report,
     show_results,
     show_verdict,
@@ -91,8 +88,6 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
                 raise
             finally:
                 supervisor.processes.kill()
-                with suppress(OSError):
-                    prepared.folder.data_archive.unlink()
             _show(supervisor, stop_request, console)
     if not supervisor.is_done:
         return stop_exit_code()
@@ -175,35 +170,16 @@ def _how_to_join(supervisor: Supervisor, *, is_terminal: bool) -> list[str]:
         lines += [f"  invitation:   it is secret, and this is not a terminal; to show it: diloco invite {folder}"]
     command = supervisor.prepared.command
     script = ["python", "YOUR_SCRIPT.py"] if command is None else command.abbreviated()
-    words += [*config.script_flags(), "--", *script] if task is None else join_inputs(task, config)
-    brings_own_weights = words[0] == "join" if task is None else "--model" in words
-    if brings_own_weights and not config.learners:
+    if task is None:
+        words += [*config.script_flags(), "--", *script]
+    elif config.data is not None:
+        words += ["--data", str(config.data) if config.host is None else "FILE"]  # paths differ between machines
+    if task is None and config.host is not None and not config.learners:
         lines += ["  note:         one learner must add --share-model, which uploads its initial weights to this run"]
     if task is None and not config.learners:
-        lines += ["  note:         learners bring their own script; for the built-in one, add --model or --task text"]
+        lines += ["  note:         learners bring their own script; for the built-in one, add --task text"]
         lines += [f"  end early:    diloco stop {folder} (a learner that stops early only leaves the run)"]
     return [f"  join:         {shlex.join(['diloco', *words])}", *lines]
-
-
-def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
-    """Return the data and model options that the printed join command needs, if the run cannot supply them.
-
-    Remote machines get placeholders, since their paths differ.
-    """
-    is_remote = config.host is not None
-    data = config.data
-    words = []
-    is_model_folder = bool(task.model) and not task.model_commit
-    if is_model_folder:
-        words += ["--model", "FOLDER" if is_remote else task.model]
-    if config.share_data:
-        return words
-    if data is not None:
-        is_out_of_reach = is_remote and not is_hub_dataset(data)
-        words += ["--data", "FILE" if is_out_of_reach else str(data)]
-    elif task.model:
-        words += ["--data", "FILE"]
-    return words
 
 
 def _supervise(
@@ -261,10 +237,9 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
     folder = supervisor.folder
     config = supervisor.prepared.config
     final = read_summary(folder)  # first, because the folder may be removed
-    saved = save_final_folder(folder) if supervisor.finished else ""
     if supervisor.finished and not stop_request.requested:
         if config.evaluator:
-            evaluate_final_model(folder, config.data, supervisor.prepared.local)
+            evaluate_final_model(folder, config.data, config.eval_device or config.device)
         show_results(folder, console, config.data)
         for output in recorded_outputs(outcomes_folder(folder, FIRST_LEARNER)):
             console.print(f"the Trainer's output is in {display_path(output)}", soft_wrap=True)
@@ -282,8 +257,6 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
             warning = f"warning: {names} did not exit in time after SIGTERM, so their latest steps may not be merged"
             console.print(warning, style="yellow", soft_wrap=True)
         console.print(f"stopped at step {final.metrics.step or 0}; {_how_to_continue(supervisor)}", soft_wrap=True)
-    if saved:
-        console.print(saved, soft_wrap=True)
     if config.as_json:
         _deliver(json_line(final.results()), folder.name)
 

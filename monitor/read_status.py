@@ -26,7 +26,6 @@ from ..common.run.metrics import (
     LoggedValue,
     RunMetrics,
     newest_logged,
-    perplexity,
     read_logged,
 )
 from ..common.units import rounded_time
@@ -195,14 +194,12 @@ class RunStatus:
         metrics = self.metrics
         learners = [*self.learners, *self.forgotten]
         first, last = validation(self.evaluations)
-        perplexities = {"perplexity_first": perplexity(first), "perplexity_last": perplexity(last)}
         return {name: getattr(metrics, name) for name in SYNCER_METRICS} | {
             "steps": metrics.step,
             **({} if metrics.passes is None else {"passes": metrics.passes}),
             "learners": [row.work() | row.contribution() | {"stall_share": _stall_share([row])} for row in learners],
             "val_loss_first": first,
             "val_loss_last": last,
-            **(perplexities if loss_unit(self.evaluations) == "token" else {}),
             **({"logged": {name: each._asdict() for name, each in self.logged.items()}} if self.logged else {}),
             **({"missing_work": metrics.missing_work} if metrics.missing_work else {}),
             "warnings": lasting_warnings(metrics, learners),
@@ -234,11 +231,6 @@ class RunStatus:
                 "rejected": self.rejected,
             }
         )
-
-
-def loss_unit(evaluations: Sequence[Mapping[str, Any]]) -> str:
-    """Return "token" if these evaluations report their loss per token, or "byte" if they report it per byte."""
-    return "token" if any("perplexity" in row for row in evaluations) else "byte"
 
 
 def validation(evaluations: Sequence[Mapping[str, Any]]) -> tuple[float | None, float | None]:

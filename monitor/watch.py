@@ -23,7 +23,7 @@ from ..common.units import bit_rate, rounded_time, size
 from .alerts import OVER
 from .console_without_markup import PlainConsole, styled
 from .learner_rows import shown_learners
-from .read_status import RunSource, RunStatus, find_source, loss_unit
+from .read_status import RunSource, RunStatus, find_source
 from .worth import describe_worth
 
 LINE_SECONDS = 10.0
@@ -248,7 +248,7 @@ def efficiency_rows(status: RunStatus) -> Iterator[tuple[str, str]]:
 def _unit(status: RunStatus) -> str:
     if (step := status.outdated_val_step) is not None:  # 80 columns have no room for both
         return f" at step {step}"
-    return "" if status.val_loss is None else f" nats/{loss_unit(status.evaluations)}"
+    return "" if status.val_loss is None else " nats/byte"
 
 
 def table(status: RunStatus) -> RenderableType:

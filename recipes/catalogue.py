@@ -9,8 +9,6 @@ from pathlib import Path
 from ..common.config import TaskSettings
 from ..common.errors import SettingError
 from ..common.net.messages import SyncerHeartbeat
-from .huggingface_task import HuggingFaceTask
-from .options import NO_OPTIONS, LocalOptions
 from .task import Task
 from .text_task import TextTask
 
@@ -19,13 +17,12 @@ ENTRY_POINTS = "decoupled_diloco.tasks"
 """The entry point group in which packages register tasks."""
 
 
-def make_task(settings: TaskSettings, data: Path | None = None, local: LocalOptions = NO_OPTIONS) -> Task:
+def make_task(settings: TaskSettings, data: Path | None = None) -> Task:
     """Create the task that `settings` names, with the file or folder `data`.
 
     Raises SettingError if the task is not installed, or cannot run with its settings and files.
     """
-    kind = HuggingFaceTask if settings.model else _task_class(settings.task)
-    task = kind(settings, data, local)
+    task = _task_class(settings.task)(settings, data)
     task.check()
     return task
 
@@ -49,14 +46,18 @@ def _task_class(name: str) -> type[Task]:
     return found
 
 
-def task_of(heartbeat: SyncerHeartbeat, data: Path | None, local: LocalOptions = NO_OPTIONS) -> Task:
+def task_of(heartbeat: SyncerHeartbeat, data: Path | None) -> Task:
     """Create the task of the run that sent `heartbeat`.
 
-    Raises SettingError if `make_task` does, or if the run's learners bring their own model.
+    Raises SettingError if `make_task` does, if the run's learners bring their own model, or if `data` is missing.
     """
     if not heartbeat.task:
         raise SettingError(
             f"run {heartbeat.run} has no built-in task, because its learners bring their own model; join it from your "
             "own script with decoupled_diloco.join()"
         )
-    return make_task(TaskSettings.from_map(heartbeat.task), data, local)
+    settings = TaskSettings.from_map(heartbeat.task)
+    settings.check_supported(heartbeat.run)
+    if heartbeat.needs_data and data is None:
+        raise SettingError(f"run {heartbeat.run} trains on its owner's text; copy that here, and pass it as --data")
+    return make_task(settings, data)

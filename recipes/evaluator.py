@@ -26,8 +26,7 @@ from ..common.process import outcome
 from ..common.process.signals import stop_exit_code
 from ..common.run import stored
 from ..common.run.evaluation import EvaluationRow
-from ..common.run.folder import REPORTED_PART, STATE, TENSORS, Part, RunFolder
-from ..common.run.metrics import perplexity
+from ..common.run.folder import REPORTED_PART, STATE, TENSORS, TUNING_PART, Part, RunFolder
 from ..common.run.tensorboard import EventWriter, is_installed
 from ..common.tensors.device import select_device
 from ..common.tensors.fragmentation import balanced_plan
@@ -37,12 +36,13 @@ from ..learner.net.discovery import discover
 from ..learner.observer import Observer
 from ..syncer.storage.catalog import VersionZeroState
 from .catalogue import task_of
-from .options import NO_OPTIONS, LocalOptions
 from .process_startup import StopFlag
 from .task import DataSet, Size, Task, check_exists
 
 log = get_logger("evaluator")
 
+PARTS = (TUNING_PART, REPORTED_PART)
+"""The held-out splits on which the final model is evaluated."""
 POLL_SECONDS = 0.2
 """Interval between checks for the end of the run."""
 
@@ -51,7 +51,7 @@ def main(
     config: LearnerConfig,
     data: Path | None,
     eval_every_seconds: float,
-    local: LocalOptions = NO_OPTIONS,
+    device: str = "",
     on_finished: Callable[[int], None] = lambda _: None,
 ) -> int:
     """Evaluate the run at `config.broker` until it finishes or a stop signal arrives, and return the exit code.
@@ -65,13 +65,13 @@ def main(
     torch.set_num_threads(1)
     try:
         heartbeat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
-        task = task_of(heartbeat, data, local)
+        task = task_of(heartbeat, data)
         settings = RunSettings.from_map(heartbeat.settings)
         if heartbeat.data_hash and heartbeat.data_hash != task.data.sha256:
             raise SettingError(
                 f"run {heartbeat.run} trains on a different dataset than {task.data.source}; pass the run's --data"
             )
-        model = task.model_on(settings.seed, select_device(local.eval_device or "auto", "--eval-device"))
+        model = task.model(settings.seed).to(select_device(device or "auto", "--eval-device"))
         evaluator = Evaluator(config.directory or Path(), task, model, settings.seed, start_step=settings.start_step)
         evaluator.write_data_facts()
         with deployed_as(config):
@@ -105,7 +105,7 @@ def follow(observer: Observer, evaluator: Evaluator, every_seconds: float) -> No
             time.sleep(POLL_SECONDS)
         if not observer.finished and any(versions := observer.load()):  # a run may wait hours for its learners
             evaluator.evaluate(REPORTED_PART, "small", observer.loaded_step, versions)
-    evaluator.evaluate_in_full(evaluator.parts, observer.progress.step, observer.load())
+    evaluator.evaluate_in_full(PARTS, observer.progress.step, observer.load())
 
 
 class Evaluator:
@@ -125,7 +125,6 @@ class Evaluator:
         self._task = task
         self._model = model
         self._seed = seed
-        self.parts = task.parts
         self.start_step = start_step
         self._path = folder / "evaluations.jsonl"
         with suppress(FileNotFoundError):  # a killed evaluator may have left a partial line
@@ -138,8 +137,8 @@ class Evaluator:
         self._start = clock() - max((row["seconds"] for row in earlier), default=0.0)
 
     def write_data_facts(self) -> None:
-        data = {field.name: getattr(self._task.evaluation_data, field.name) for field in fields(DataSet)}
-        baselines = {part: self._task.baselines(part) for part in self.parts}
+        data = {field.name: getattr(self._task.data, field.name) for field in fields(DataSet)}
+        baselines = {part: self._task.baselines(part) for part in PARTS}
         write_json(self._folder / "text.json", data | {"baselines": baselines})
         log.info("text_ready", source=data["source"], size=data["tokens"], sha256=data["sha256"][:16])
 
@@ -158,13 +157,11 @@ class Evaluator:
     def evaluate_in_full(self, parts: Sequence[Part], t: int, versions: Sequence[int]) -> None:
         """Evaluate the initial or final model, of global step `t`, in full on each of the held-out `parts`.
 
-        If the periodic evaluations use a smaller sample, evaluate on that too, so that the losses can be compared.
+        It is also evaluated on the smaller sample of the periodic evaluations, so that the losses can be compared.
         """
-        if self._task.has_small_evaluations:
-            self.evaluate(REPORTED_PART, "small", t, versions)
+        self.evaluate(REPORTED_PART, "small", t, versions)
         for part in parts:
-            is_comparable = part == REPORTED_PART and not self._task.has_small_evaluations
-            self.evaluate(part, "full", t, versions if is_comparable else ())
+            self.evaluate(part, "full", t)
 
     def evaluate(self, part: Part, size: Size, t: int, versions: Sequence[int] = ()) -> None:
         """Evaluate the model of global step `t` on the held-out `part`, and append the result.
@@ -179,7 +176,6 @@ class Evaluator:
             part=part,
             size=size,
             val_loss=round(loss, 6),
-            perplexity=perplexity(loss) if self._task.reports_perplexity else None,
             cpu_seconds=round(time.process_time() - before, 3),
         )
         with self._path.open("ab", buffering=0) as file:

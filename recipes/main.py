@@ -17,7 +17,7 @@ from torch import nn
 
 from ..common.config import LearnerConfig, RunSettings
 from ..common.data.job import Job
-from ..common.errors import Orphaned, PeerLost, RunStopped
+from ..common.errors import RunStopped
 from ..common.files import nearest_existing
 from ..common.log import get_logger
 from ..common.process.signals import stop_exit_code
@@ -29,12 +29,9 @@ from ..learner.net.discovery import discover
 from ..learner.options import DataOptions
 from ..learner.session import Session, join
 from .catalogue import task_of
-from .options import NO_OPTIONS, LocalOptions
 from .process_startup import StopFlag
-from .saved_model import save_learners_model
-from .saved_state import SavedState
-from .shared_data import data_of_run
-from .task import WARM_UP_STEPS, Batch, BatchStream, Examples, Task, check_exists
+from .saved_model import save_final_model
+from .task import WARM_UP_STEPS, Batch, Examples, Task, check_exists
 
 log = get_logger("learner")
 
@@ -48,20 +45,14 @@ def main(
     config: LearnerConfig,
     *,
     data: Path | None = None,
-    local: LocalOptions = NO_OPTIONS,
     device: str = "cpu",
     threads: int = 1,
-    save_state: bool = True,
     save_model: bool = True,
-    is_named: bool = True,
 ) -> int:
     """Train until the run finishes or a stop signal arrives, and return the exit code.
 
-    `is_named` says whether the user chose the name; a generated name changes at each start, so it cannot identify a
-    saved state.
-
-    The data is read before joining, so that a learner without data never counts as a member. Without `data`, it
-    comes from the run. With `save_model`, the final model is saved to a new folder, whose path is printed last.
+    The data is read before joining, so that a learner without data never counts as a member. With `save_model`, the
+    final model is saved to a new folder, whose path is printed last.
     """
     check_exists(data)
     directory = config.directory or Path()
@@ -76,12 +67,10 @@ def main(
     torch.set_num_threads(threads)
     # The first optimizer loads further torch modules, which takes a second: do it before joining.
     torch.optim.SGD([torch.zeros(1, dtype=torch.float32, device="cpu")])
-    saved = SavedState()
     try:
         heartbeat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
         log.info("run_found", run=heartbeat.run)
-        data = data or data_of_run(config, heartbeat)
-        work = task_of(heartbeat, data, local)
+        work = task_of(heartbeat, data)
         log.info("reading_data", source=display_path(data) if data else "the default data")
         log.info("text_ready", source=work.data.source, size=work.data.tokens, sha256=work.data.sha256[:16])
         if heartbeat.data_hash not in ("", work.data.sha256):
@@ -92,15 +81,10 @@ def main(
                 "on the Python version; the run now trains on both",
             )
         settings = RunSettings.from_map(heartbeat.settings)
-        examples = work.examples(directory) if settings.epochs else None
-        log.info("loading_model", model=local.model or work.settings.model or "the model", device=str(torch_device))
-        model = work.model_on(settings.seed, torch_device)
+        examples = work.examples() if settings.epochs else None
+        log.info("loading_model", device=str(torch_device))
+        model = work.model(settings.seed).to(torch_device)
         optimizers = work.optimizers(model)
-        if save_state:
-            owner = config.name if is_named else f"data_{work.data.sha256[:8]}"
-            saved.open(directory, f"{heartbeat.run}.{owner}", work, settings.seed)
-        # This includes LoRA, because the small frozen tensors are uploaded with the adapter.
-        has_own_weights = bool(local.model)
         with deployed_as(config):
             session = join(
                 model,
@@ -111,7 +95,6 @@ def main(
                 job=declared_job(settings, work, examples),
                 data=DataOptions(hash=work.data.sha256),
                 loss_should_fall=True,
-                share_model=config.share_model or not has_own_weights,
                 key=config.key,
                 leave_on_sigterm=True,
             )
@@ -119,35 +102,23 @@ def main(
     except KeyboardInterrupt:
         log.info("left_before_joining", learner=config.name)
         return stop_exit_code()
-    else:
-        with session:
-            if work.data.warning:
-                session.adapter.warnings.warn("data_warning", work.data.warning)
-            batches = saved.restore(session, work, config.tape)
-            try:
-                train(
-                    session, work, model, optimizers, batches, examples=examples, saved=saved, stop=stop_flag.requested
-                )
-            except (Orphaned, PeerLost):  # raised between two steps, so the state is consistent
-                saved.save(session, batches)
-                raise
-            saved.save(session, batches)  # written while the session uploads its unmerged work
-    finally:
-        saved.close()
+    with session:
+        train(session, work, model, optimizers, examples=examples, stop=stop_flag.requested)
     log.info("learner_stopped", learner=config.name, finished=session.finished, local_steps=session.local_steps)
     if session.adapter.run_stopped:
         raise RunStopped.of(session.run)
     if session.finished and save_model:
         make_stdout_expendable()
-        echo(save_learners_model(work, model, session.adapter.plan.layout, directory, session.run))
+        folder = save_final_model(model, directory.absolute() / f"{session.run}-model")
+        echo(f"saved the model to {display_path(folder)}")
     return 0 if session.finished else stop_exit_code()
 
 
 def declared_job(settings: RunSettings, task: Task, examples: Examples | None) -> Job:
     """Describe the run's length and this learner's data."""
     if examples is not None:
-        # The task forms its own micro-batches, so learners can divide a batch down to single sequences.
-        batch_size = task.settings.sequences_per_step
+        # Each sequence counts as a micro-batch, so that learners can divide a batch down to single sequences.
+        batch_size = task.settings.batch_sequences
         return Job(epochs=settings.epochs, dataset_size=examples.count, batch_size=batch_size, accumulation=batch_size)
     # The default text differs slightly between versions of Python. Without a size, it still counts as shared.
     return Job(dataset_size=task.data.tokens if task.path is not None and task.data.tokens else None)
@@ -158,30 +129,30 @@ def train(
     task: Task,
     model: nn.Module,
     optimizers: Sequence[torch.optim.Optimizer],
-    batches: BatchStream,
     *,
     examples: Examples | None = None,
-    saved: SavedState,
     stop: threading.Event,
 ) -> None:
     """Train until the run finishes or `stop` is set. The session loads the final weights into the model.
 
-    With `examples`, the run chooses each batch and remembers the position. `batches` then only identifies the task and
-    the data in the saved state.
+    With `examples`, the run chooses each batch and remembers the position.
     """
     if session.finished:  # it joined after the end
         return
     logged_at = time.monotonic()
     # Sharing epochs shortens each learner's run, and a fixed warm-up could then take up most of it.
     warm_up = WARM_UP_STEPS if examples is None else min(WARM_UP_STEPS, max(1, WARM_UP_SHARE * session.progress.steps))
-    for batch in batches if examples is None else _assigned_batches(session, examples):
+    if examples is None:
+        batches = task.batches(session.adapter.settings.seed, session.name, session.adapter.incarnation)
+    else:
+        batches = _assigned_batches(session, examples)
+    for batch in batches:
         fraction = session.progress.fraction if examples is None else _decayed_fraction(session)
         loss = task.inner_step(
-            model, optimizers, batch, fraction=fraction, local_step=session.adapter.total_steps, warm_up_steps=warm_up
+            model, optimizers, batch, fraction=fraction, local_step=session.local_steps, warm_up_steps=warm_up
         )
         if not session.step(tokens=task.tokens(batch), loss=loss) or stop.is_set():
             return
-        saved.save_if_due(session, batches)
         if time.monotonic() - logged_at >= LOG_SECONDS:
             logged_at = time.monotonic()
             run = session.progress

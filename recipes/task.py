@@ -12,17 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
-import msgspec
-
 from ..common.config import TaskSettings
 from ..common.errors import SettingError
-from ..common.run import stored
-from ..common.run.folder import REPORTED_PART, TUNING_PART, Part
-from ..common.schema import Record
-from .options import NO_OPTIONS, LocalOptions, is_hub_dataset
+from ..common.run.folder import Part
 
 if TYPE_CHECKING:
-    import torch
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
@@ -49,8 +43,6 @@ class DataSet:
     """Hash of the data, with which the run detects whether learners have the same data."""
     holds_out: bool = True
     """False if the dataset is too small to split, in which case evaluation uses the training data."""
-    warning: str = ""
-    """A message about a problem that does not prevent training, such as truncated rows; '' if there is none."""
 
 
 @dataclass(frozen=True)
@@ -76,42 +68,24 @@ class Task(ABC):
     settings: TaskSettings
     path: Path | None = None
     """The data file or folder, or None for the task's default data."""
-    local: LocalOptions = NO_OPTIONS
-    parts: ClassVar[tuple[Part, ...]] = (TUNING_PART, REPORTED_PART)
-    """The held-out splits on which the final model is evaluated: by default "A" for tuning and "B" for reporting."""
-    reports_perplexity: ClassVar[bool] = False
-    """Whether losses are in nats per token, so that perplexity is reported too."""
-    has_small_evaluations: ClassVar[bool] = True
-    """Whether a "small" evaluation uses less data than a "full" one."""
     pass_tokens: ClassVar[int] = 2**12
     """Tokens per forward pass during evaluation: enough to keep a core busy, few enough to fit in its cache."""
 
-    def check(self) -> None:
+    def check(self) -> None:  # noqa: B027 optional
         """Validate the settings and files. Called before any other method, and must not import heavy libraries.
 
         Raises:
             SettingError: The task cannot run with these settings or files.
         """
-        if self.local.model or self.local.eval_data:
-            option = "--model" if self.local.model else "--eval-data"
-            raise SettingError(f"this run does not train a Hugging Face model; omit {option}")
 
     @property
     @abstractmethod
     def data(self) -> DataSet:
         """The training data's metadata. Raises SettingError if the data is missing or too small."""
 
-    @property
-    def evaluation_data(self) -> DataSet:
-        """The metadata of the held-out data. Raises SettingError if there is none."""
-        return self.data
-
     @abstractmethod
     def model(self, seed: int) -> nn.Module:
         """Create the model. It must depend only on the settings and `seed`, so that all learners start alike."""
-
-    def model_on(self, seed: int, device: torch.device) -> nn.Module:
-        return self.model(seed).to(device)
 
     @abstractmethod
     def optimizer(self, model: nn.Module) -> Optimizer:
@@ -146,7 +120,7 @@ class Task(ABC):
                 group["params"] = [p for p in group["params"] if p not in hidden]
         if not groups:
             raise SettingError(
-                f"{self.settings.model or f'task {self.settings.task}'} trains no hidden matrices that Muon could "
+                f"task {self.settings.task} trains no hidden matrices that Muon could "
                 "optimize; omit --inner-optimizer muon"
             )
         optimizer.param_groups = [group for group in optimizer.param_groups if group["params"]]
@@ -158,27 +132,20 @@ class Task(ABC):
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
         """Return an endless iterator of training batches.
 
-        If the iterator has state_dict() and load_state_dict(), a restarted learner uses them to resume. Otherwise it
-        reads and discards the batches that it has already trained on.
-
         Args:
             seed: The run's seed.
             name: The learner's name. Each name must yield a different stream.
             incarnation: Identifies one start of the learner. Each incarnation must yield a different stream.
         """
 
-    def examples(self, directory: Path) -> Examples:
+    def examples(self) -> Examples:
         """Return the training examples for --epochs, which uses them instead of `batches`.
 
         All learners with the same data must number them alike.
 
-        Args:
-            directory: A folder for temporary files.
-
         Raises:
             SettingError: The examples cannot be counted.
         """
-        del directory
         raise SettingError(f"task {self.settings.task} cannot count its examples; use --steps instead of --epochs")
 
     @abstractmethod
@@ -272,61 +239,6 @@ class Task(ABC):
         return total / len(held_out[0])
 
 
-class SavedStream(Record, frozen=True, kw_only=True):
-    """The state of a `BatchStream`, apart from the position that the task's own iterator reports."""
-
-    task: TaskSettings
-    data_hash: str
-    seed: int
-    learner: str
-    incarnation: int
-    count: int = 0
-    """The number of batches drawn."""
-
-
-class BatchStream(Iterator[Batch]):
-    """A task's training batches, with a position that can be saved and restored."""
-
-    def __init__(self, task: Task, seed: int, name: str, incarnation: int) -> None:
-        self._task = task
-        self._seeds = (seed, name, incarnation)
-        self._count = 0
-        self._batches = task.batches(*self._seeds)
-
-    def __next__(self) -> Batch:
-        self._count += 1
-        return next(self._batches)
-
-    def state_dict(self) -> dict[str, Any]:
-        seed, name, incarnation = self._seeds
-        saved = SavedStream(
-            task=self._task.settings,
-            data_hash=self._task.data.sha256,
-            seed=seed,
-            learner=name,
-            incarnation=incarnation,
-            count=self._count,
-        )
-        position = self._batches.state_dict() if hasattr(self._batches, "state_dict") else None
-        return {**msgspec.to_builtins(saved), "position": position}  # it may hold tensors
-
-    @staticmethod
-    def resume(task: Task, seed: int, state: Mapping[str, Any]) -> BatchStream:
-        """Continue a stream from its state_dict(). Raises ValueError if it has different settings or data."""
-        saved = stored.convert(state, SavedStream)
-        if saved.task != task.settings or saved.seed != seed:
-            raise ValueError("it belongs to a run with different settings")
-        if saved.data_hash != task.data.sha256:
-            raise ValueError("it belongs to different --data")
-        stream = BatchStream(task, seed, saved.learner, saved.incarnation)
-        if hasattr(stream._batches, "load_state_dict"):
-            stream._batches.load_state_dict(state["position"])
-            stream._count = saved.count
-        while stream._count < saved.count:
-            next(stream)
-        return stream
-
-
 def schedule(fraction: float, local_step: int, warm_up_steps: float = WARM_UP_STEPS) -> float:
     """Return the learning rate as a fraction of its peak: a warm-up, then linear decay to zero at the run's end.
 
@@ -337,7 +249,7 @@ def schedule(fraction: float, local_step: int, warm_up_steps: float = WARM_UP_ST
 
 def check_exists(path: Path | None) -> None:
     """Raise SettingError if `path` does not exist. This check is cheap enough to run before waiting for a run."""
-    if path is None or is_hub_dataset(path):
+    if path is None:
         return
     try:
         path.stat()

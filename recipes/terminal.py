@@ -12,12 +12,10 @@ _SENTENCES = {
     "settings": "connecting to the run",
     "run_found": "found run {run}",
     "reading_data": "reading {source}",
-    "tokenizing": "tokenizing: {sequences:,} sequences so far",
-    "loading_model": "loading {model} on {device}",
+    "loading_model": "loading the model on {device}",
     "waiting": "waiting for {seconds} s: {reason}",
     "seeding": "sending the initial weights",
     "joined": "joined as {learner}; press Ctrl-C to leave at any time",
-    "state_restored": "restored the optimizer's state from step {step}",
     "training": "step {step} of {steps}, loss {loss:.3f}, learning rate {lr:g}",
     "using_proxy": "connecting through the proxy in {variable}",
     "broker_changed": "using the address {broker}",
@@ -29,7 +27,7 @@ _SENTENCES = {
     "left": "left the run after {local_steps:,} steps and {tokens:,} tokens on this machine",
     "left_before_joining": "stopped before joining",
 }
-_HIDDEN = frozenset({"text_ready", "loading_state", "state_saved", "gap", "term_changed", "learner_stopped"})
+_HIDDEN = frozenset({"text_ready", "gap", "term_changed", "learner_stopped"})
 
 
 def show_sentences() -> None:

@@ -12,11 +12,11 @@ from __future__ import annotations
 import hashlib
 import os
 import sysconfig
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, TypeAlias, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -73,13 +73,13 @@ class TextTask(Task):
         return [p for name, p in model.named_parameters() if name.startswith("blocks.") and p.ndim == 2]
 
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
-        """Return an endless iterator over batches of random windows of the training text."""
+        """Yield batches of random windows of the training text, forever."""
         random = generator("train", seed, name, incarnation)
-        return _RandomBatches(random, lambda: self._windows(self.data.train, random, self.settings.batch_sequences))
+        while True:
+            yield self._windows(self.data.train, random, self.settings.batch_sequences)
 
-    def examples(self, directory: Path) -> Examples:
+    def examples(self) -> Examples:
         """Cut the training text into consecutive windows for --epochs. The last one may overlap its predecessor."""
-        del directory
         if self.path is None:  # the default text differs between machines
             raise SettingError("a run with --epochs needs --data; pass a file or folder, or start a run with --steps")
         text = self.data.train
@@ -129,23 +129,6 @@ class TextTask(Task):
 
         start = prompt.encode("utf-8", "surrogateescape")
         return (start + sample(cast("Transformer", model), start, length, seed=seed)).decode("utf-8", "replace")
-
-
-@dataclass
-class _RandomBatches(Iterator[Batch]):
-    """An endless iterator of random batches, whose saved position is the state of its random generator."""
-
-    random: np.random.Generator
-    draw: Callable[[], Batch]
-
-    def __next__(self) -> Batch:
-        return self.draw()
-
-    def state_dict(self) -> dict[str, Any]:
-        return dict(self.random.bit_generator.state)
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.random.bit_generator.state = state
 
 
 # --- the text --------------------------------------------------------------------------------------------------------

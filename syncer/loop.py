@@ -29,7 +29,7 @@ from ..common.errors import (
 )
 from ..common.files import LineTail
 from ..common.log import Repeats, Silence
-from ..common.net.messages import Delta, Fetch, Hello, Message, Plane, Seed
+from ..common.net.messages import Delta, Hello, Message, Plane, Seed
 from ..common.process import outcome
 from ..common.process.limits import usable_cores
 from ..common.registry.client import redis_advice
@@ -37,7 +37,6 @@ from ..common.run.evaluation import from_evaluator
 from ..common.run.folder import RunFolder, parse_evaluations
 from ..common.run.metrics import LoggedValue
 from ..common.tensors.kernels import load_kernels
-from .data_server import DataServer
 from .final_results import ResultWriter, describe_finished_run, summarize, warn_outliers
 from .keep_alive import KeepAlive, Wait
 from .model import spill
@@ -99,7 +98,6 @@ class Syncer:
         self.config = config
         self.transport = transport
         self.telemetry = telemetry.guard.wrap(telemetry)
-        self._data = DataServer(config.data_archive, config.settings.run) if config.data_archive else None
         keep_gb = DEFAULT_KEEP_GB if config.keep_gb is None else config.keep_gb
         self.checkpoints = Checkpoints(
             open_storage(config.storage_location), keep_gb * 1e9, keeps_periodic=config.keep_gb is not None
@@ -192,8 +190,6 @@ class Syncer:
         leader = self.leader = Leader(
             self.config, log.term, secrets.randbits(53), time.monotonic(), guard=self.telemetry.guard
         )
-        if self._data is not None:
-            leader.heartbeats.offer_data(self._data.offer)
         return self._seed(leader) if restored is None else self._recover(leader, restored, log)
 
     def _seed(self, leader: Leader) -> SyncerCore | None:
@@ -227,7 +223,6 @@ class Syncer:
             self._flush_output(leader)
         seeding.tick(now, real)
         self._flush_output(leader)
-        self._send_data()
 
     def _flush_output(self, leader: Leader) -> None:
         """Execute the pending actions of the seeding stage."""
@@ -387,14 +382,13 @@ class Syncer:
         core.health.bulk_blocked = self.transport.blocked
         core.tick(now, real)
         self._carry_out(core)
-        self._send_data()
 
     def _wait(self, leader: Leader, seconds: float) -> tuple[float, float]:
         """Wait up to `seconds` for messages, check the lease and the broker, and return the time as (now, real).
 
         `now` excludes pauses of this process and broker outages. `real` is `time.monotonic()`.
         """
-        self.transport.wait(0.0 if self._is_data_due else seconds)
+        self.transport.wait(seconds)
         self._lease.turn(connected=self.transport.is_connected)
         self.clock.turn(connected=self.transport.is_connected)
         kind, problem = self.transport.problem
@@ -403,15 +397,6 @@ class Syncer:
         leader.health.broker_problem = problem
         return self.clock.now(), time.monotonic()
 
-    def _send_data(self) -> None:
-        """Send one requested chunk of the shared data. This comes last in a turn, so that rounds go first."""
-        if self._data is not None and self._is_data_due:
-            self.transport.send(self._data.next_chunk())
-
-    @property
-    def _is_data_due(self) -> bool:
-        return self._data is not None and self._data.has_requests and not self.transport.blocked
-
     def _messages(self) -> Iterator[Message]:
         """Yield the received messages, but drop Hellos once the caller has spent HELLO_SECONDS on them."""
         hello_seconds = 0.0
@@ -419,8 +404,6 @@ class Syncer:
             began = time.monotonic()
             if isinstance(message, Hello) and hello_seconds >= HELLO_SECONDS:
                 continue
-            if self._data is not None and isinstance(message, Fetch) and message.what == "data":
-                self._data.request(message)
             yield message
             if isinstance(message, Hello):
                 hello_seconds += time.monotonic() - began

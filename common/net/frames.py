@@ -156,10 +156,9 @@ def _map_of_unique_keys(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
 
 def _check_chunk(message: Chunked) -> None:
     is_marker = isinstance(message, Upload) and message.is_marker
-    chunk_bytes = message.OWN_CHUNK_BYTES or CHUNK_BYTES
-    if message.chunks != chunk_count(message.size, chunk_bytes) or (message.chunk >= message.chunks and not is_marker):
+    if message.chunks != chunk_count(message.size) or (message.chunk >= message.chunks and not is_marker):
         raise Malformed("chunk", f"chunk {message.chunk} of {message.chunks} does not fit {message.size} bytes")
-    expected_bytes = 0 if is_marker else min(chunk_bytes, message.size - message.chunk * chunk_bytes)
+    expected_bytes = 0 if is_marker else min(CHUNK_BYTES, message.size - message.chunk * CHUNK_BYTES)
     if len(message.payload) != expected_bytes:
         raise Malformed("chunk", f"{len(message.payload)} bytes in chunk {message.chunk} of {message.size} bytes")
     if crc32(message.payload) != message.crc:
@@ -190,20 +189,17 @@ def most_learners(fragments: int, calls: int) -> int:
     return max(1, min(in_update, (room - calls * CALL_BYTES) // (calls * NAMED_IN_CALL_BYTES + ASSIGNMENT_BYTES)))
 
 
-def chunk_count(size: int, chunk_bytes: int | None = None) -> int:
+def chunk_count(size: int) -> int:
     """Return the number of chunks in a payload of `size` bytes. An empty payload is sent as one empty chunk."""
-    return max(1, -(-size // (chunk_bytes or CHUNK_BYTES)))
+    return max(1, -(-size // CHUNK_BYTES))
 
 
-def byte_range(chunk: int, chunk_bytes: int | None = None) -> slice:
+def byte_range(chunk: int) -> slice:
     """Return the slice of a payload that chunk number `chunk` covers."""
-    size = chunk_bytes or CHUNK_BYTES
-    return slice(chunk * size, (chunk + 1) * size)
+    return slice(chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES)
 
 
-def split(
-    payload: bytes | memoryview, chunks: Sequence[int] | None = None, chunk_bytes: int | None = None
-) -> list[dict[str, Any]]:
+def split(payload: bytes | memoryview, chunks: Sequence[int] | None = None) -> list[dict[str, Any]]:
     """Split `payload` into the chunk fields (size, chunk, chunks, crc, payload), optionally only for `chunks`.
 
     >>> [part["chunk"] for part in split(b"abc")]
@@ -211,10 +207,10 @@ def split(
     """
     view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
     size = len(view)
-    count = chunk_count(len(view), chunk_bytes)
+    count = chunk_count(size)
     parts = []
     for chunk in range(count) if chunks is None else [c for c in chunks if c < count]:
-        part = view[byte_range(chunk, chunk_bytes)]
+        part = view[byte_range(chunk)]
         parts.append({"size": size, "chunk": chunk, "chunks": count, "crc": crc32(part), "payload": part})
     return parts
 

@@ -65,10 +65,6 @@ SAMPLED_ROWS = 16
 SAMPLED_COLUMNS = 16
 PROBE_BYTES = 2**18
 """Maximum bytes of padding that one Ping can request from the broker to measure bandwidth."""
-MAX_DATA_BYTES = 260 * 2**20
-"""Maximum size of the --share-data archive: 256 MiB of files, and their names."""
-DATA_CHUNK_BYTES = 2**15
-"""Chunk size of the --share-data archive. In an SSH tunnel, all messages wait behind a chunk: 0.26 s at 1 Mbit/s."""
 METRIC_CHARACTERS = "A-Za-z0-9_./@-"
 METRIC_NAME = re.compile(f"[{METRIC_CHARACTERS}]{{1,64}}")
 MAX_METRIC_NAMES = 64
@@ -121,13 +117,6 @@ class TimeBudget(Record, frozen=True):
     """The time limit minus the reserve for the final merges. Learning-rate schedules end at this time."""
     used_seconds: Seconds
     is_counting: bool
-
-
-class DataOffer(Record, frozen=True):
-    """The size in bytes and the BLAKE3 digest (hex) of the dataset archive that learners can download."""
-
-    size: Annotated[int, Meta(ge=1, le=MAX_DATA_BYTES)]
-    digest: Annotated[str, matching("[0-9a-f]{64}")]
 
 
 class RowSample(Record, frozen=True):
@@ -195,8 +184,6 @@ class Chunked(Message):
 
     PLANE: ClassVar[Plane] = Plane.BULK
     HAS_PAYLOAD: ClassVar[bool] = True
-    OWN_CHUNK_BYTES: ClassVar[int | None] = None
-    """The size of this kind's chunks, if it is not CHUNK_BYTES."""
 
     fragment: FragmentIndex
     size: Annotated[int, Meta(ge=0, le=2**42)]
@@ -293,7 +280,6 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     data_hash: Digest = ""
     needs_data: bool = False
     """Whether the built-in task trains on --data, rather than on default data that every machine has."""
-    data_offer: DataOffer | None = None
     model_hash: Digest = ""
     """sha256 over all final fragments; set when finished."""
     missing_work: Explanation = ""
@@ -488,12 +474,12 @@ class Goodbye(Identified, kind="goodbye"):
 
 @dataclass(frozen=True, kw_only=True)
 class Fetch(Identified, kind="fetch"):
-    """Learner or observer -> syncer: a request for chunks of an update, a keyframe or the shared dataset."""
+    """Learner or observer -> syncer: a request for chunks of an update or a keyframe."""
 
     term: Count
-    what: Literal["update", "keyframe", "data"]
+    what: Literal["update", "keyframe"]
     """The requested payload. update: the Update to `version` if it is still kept, otherwise a keyframe. keyframe: the
-    fragment's current f32 values. data: the shared dataset, for which only `name` and `chunks` matter."""
+    fragment's current f32 values."""
     fragment: FragmentIndex
     """Index of the requested fragment. The index after the last fragment requests the static tensors."""
     version: Count
@@ -580,15 +566,6 @@ class Keyframe(Chunked, kind="keyframe"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class DataChunk(Chunked, kind="data"):
-    """Syncer -> one learner: a chunk of the shared dataset. Its own topic lets the broker deny it to observers."""
-
-    OWN_CHUNK_BYTES: ClassVar[int | None] = DATA_CHUNK_BYTES
-
-    name: Name
-
-
-@dataclass(frozen=True, kw_only=True)
 class Seed(Upload, kind="seed"):
     """Chosen learner -> syncer: one fragment of the run's initial model, in f32.
 
@@ -635,16 +612,13 @@ MESSAGES: dict[str, type[Message]] = {
         Receipt,
         Update,
         Keyframe,
-        DataChunk,
         Seed,
         Ping,
     )
 }
 FRAGMENT_KINDS = frozenset({"call", "delta", "seed"})
-ADDRESSED_KINDS = frozenset({"welcome", "notice", "receipt", "fragment", "keyframe", "data"})
+ADDRESSED_KINDS = frozenset({"welcome", "notice", "receipt", "fragment", "keyframe"})
 """Message kinds that the syncer can send to one learner or observer, under that receiver's name."""
-SESSION_KINDS = ADDRESSED_KINDS - {"data"}
-"""The addressed message kinds that are needed to follow the model. Observers may receive no other addressed kinds."""
 NAMED_KINDS = ADDRESSED_KINDS | {
     "hello",
     "learner_heartbeat",

@@ -52,10 +52,9 @@ SLOWEST_RATE is the floor of later estimates, because small chunks measure a pat
 class Assembly:
     """Reassembles a payload of known size from chunks in any order. Memory is allocated at the first chunk."""
 
-    def __init__(self, size: int, chunk_bytes: int | None = None) -> None:
+    def __init__(self, size: int) -> None:
         self.size = size
-        self._chunk_bytes = chunk_bytes
-        self.missing = set(range(chunk_count(size, chunk_bytes)))
+        self.missing = set(range(chunk_count(size)))
         self._payload = memoryview(b"")
 
     def add(self, message: Chunked) -> bool:
@@ -69,12 +68,12 @@ class Assembly:
 
     def _store(self, message: Chunked) -> None:
         self._payload = self._payload or new_memory(self.size)
-        self._payload[byte_range(message.chunk, self._chunk_bytes)] = message.payload
+        self._payload[byte_range(message.chunk)] = message.payload
 
     def clear_missing(self) -> None:
         """Set the bytes of all missing chunks to 0; before that they are arbitrary."""
         for chunk in self.missing:
-            part = self._payload[byte_range(chunk, self._chunk_bytes)]
+            part = self._payload[byte_range(chunk)]
             part[:] = bytes(len(part))
 
     @property

@@ -26,9 +26,7 @@ class EvaluationRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     size: str
     """'small' for a few windows, or 'full' at version 0 and at the end."""
     val_loss: float
-    """In nats per byte, or per token with --model."""
-    perplexity: float | None = None
-    """Only with --model."""
+    """In nats per byte."""
     cpu_seconds: float | None = None
     versions: list[int] | None = None
     """The version of each fragment, in the rows that compete for the best checkpoint."""

@@ -16,7 +16,6 @@ tensorboard/         event files, with --tensorboard
 history.jsonl        written by the syncer: samples and events for the dashboard and the report
 summary.json         the syncer's metrics when it finished or stopped
 model.safetensors, report.html, metrics.csv     the results
-adapter/ or model/   the result of `diloco up --model`, for peft or transformers
 """
 
 from __future__ import annotations
@@ -137,11 +136,6 @@ class RunFolder:
     def initial_model(self) -> Path:
         """The temporary file that holds the model of --init RUN@STEP until it is stored as version 0."""
         return self.path / ".init.safetensors"
-
-    @property
-    def data_archive(self) -> Path:
-        """The copy of --data that the syncer serves, while `diloco up --share-data` runs."""
-        return self.path / ".shared-data"
 
     @property
     def evaluations_file(self) -> Path:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -457,8 +456,3 @@ def _take_turns(wanted: Mapping[tuple[str, ...], list[str]]) -> list[str]:
 
 TEXTS = {f.name for kind in (RunMetrics, LearnerMetrics) for f in fields(kind) if str(f.type).startswith("str")}
 """The metrics that are text; all others are numbers."""
-
-
-def perplexity(loss: float | None) -> float | None:
-    """Return the perplexity for a loss in nats per token, or None if the loss is unknown or has diverged."""
-    return round(math.exp(loss), 4) if loss is not None and 0 <= loss < 700 else None

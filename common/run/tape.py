@@ -26,8 +26,6 @@ VERSION = 9
 """Version of the tape format; others are refused. Increase it when events, settings or the merge arithmetic change."""
 FOLDER = "tape"
 """The tape's folder inside a run's folder, with `diloco up --tape`."""
-STATE_SUFFIX = ".safetensors"
-"""File suffix of the saved state from which a learner resumed. It is stored next to the learner's tape file."""
 Row = dict[str, Any]
 BROKEN = (LookupError, TypeError, ValueError, ArithmeticError, AttributeError, RuntimeError)
 """The exception types that a corrupt tape can cause while it is read or replayed."""

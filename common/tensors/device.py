@@ -106,13 +106,6 @@ def describe_backend() -> dict[str, str]:
     return {name: version for name, version in toolkits.items() if version} | {"accelerators": accelerators}
 
 
-def trains_in_bfloat16(device: torch.device) -> bool:
-    """Return whether bfloat16 is the usual choice for this device's matrix products."""
-    if device.type == "cuda":  # cards before Ampere, such as the T4, only emulate it
-        return bool(torch.cuda.is_bf16_supported(including_emulation=False))
-    return device.type == "xpu"
-
-
 def get_rng_state(device: torch.device) -> Tensor | None:
     """Return the state of an accelerator's default generator, or None for the CPU."""
     return None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)

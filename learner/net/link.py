@@ -26,9 +26,9 @@ from ...common.net.auth_keys import held_key
 from ...common.net.brokers import BrokerList, contexts_for
 from ...common.net.channels import Endpoint
 from ...common.net.messages import (
+    ADDRESSED_KINDS,
     EVERYONE,
     MESSAGES,
-    SESSION_KINDS,
     Hello,
     LearnerHeartbeat,
     Plane,
@@ -195,7 +195,7 @@ class Link:
         address = self.address
         run = self.config.run
         topics = {Plane.CONTROL: [prefix(run, "call")], Plane.BULK: [prefix(run, "fragment", EVERYONE)]}
-        for kind in SESSION_KINDS:
+        for kind in ADDRESSED_KINDS:
             topics[MESSAGES[kind].PLANE].append(prefix(run, kind, self.me.name))
         heartbeats = heartbeat_topic(run)
         down = {

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ...common.errors import SettingError
 from ...common.files import replacing, write_text
-from ..read_status import RunSource, loss_unit
+from ..read_status import RunSource
 from .page import render_page
 from .view import RunView
 
@@ -36,8 +36,7 @@ def write_report(source: RunSource, to: Path | None = None) -> list[Path]:
         if folder and (evaluations := folder.evaluations()):
             paths.append(folder.path / "metrics.csv")
             with replacing(paths[1]) as aside, aside.open("w", newline="", encoding="utf-8") as file:
-                columns = (*COLUMNS, "perplexity") if loss_unit(evaluations) == "token" else COLUMNS
-                table = csv.DictWriter(file, columns, restval=0.0, extrasaction="ignore")
+                table = csv.DictWriter(file, COLUMNS, restval=0.0, extrasaction="ignore")
                 table.writeheader()
                 table.writerows(evaluations)
     except OSError as error:

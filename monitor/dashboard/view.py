@@ -22,7 +22,7 @@ from ...syncer.status.advice import main_cause_of_loss
 from ...syncer.status.estimates import tokens_per_second
 from ..alerts import OVER, Alert, exit_alerts
 from ..history import History, finite
-from ..read_status import RunSource, RunStatus, loss_unit
+from ..read_status import RunSource, RunStatus
 from ..verdict import Verdict, judge
 from ..worth import describe_worth
 
@@ -91,7 +91,6 @@ def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
         | {name: results[name] for name in ("goodput", "faults")}
         | {"tokens_per_second": status.tokens_per_second, "seconds_left": status.seconds_left},
         "worth": describe_worth(status.metrics),
-        "loss_unit": loss_unit(status.evaluations),
         "learners": [_learner(row, status.metrics) for row in status.learners],
         "logged": status.logged,
         "main_loss": {"cause": main_cause_of_loss(status.metrics), "message": status.main_loss},

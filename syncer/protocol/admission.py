@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
-from ...common.config import RunSettings, TaskSettings
+from ...common.config import RunSettings
 from ...common.data.plan import AHEAD_FRACTION
 from ...common.errors import Malformed
 from ...common.net.frames import most_learners, unpack_layout
@@ -24,10 +24,7 @@ from ..rounds.rounds import Rounds
 from .leader import JoinVerdict, Leader, Reply
 from .start_gate import StartGate, job_of, site_of
 
-_SAME_DATA = (
-    ". If that is not intended, start again with an exact copy of the data on each machine, or pass --share-data to "
-    "`diloco up` and omit --data elsewhere"
-)
+_SAME_DATA = ". If that is not intended, start again with an exact copy of the data on each machine"
 
 
 def layout_of(hello: Hello) -> Layout:
@@ -121,7 +118,7 @@ class Admission:
     def reply(self, hello: Hello, now: float, *, finished: bool = False) -> Reply:
         """Decide whether a join request is accepted, refused or must wait. Raises Malformed for an invalid layout."""
         members = self._rounds.members
-        if difference := adapter_difference(self._config.task, hello) or model_difference(self._plan.layout, hello):
+        if difference := model_difference(self._plan.layout, hello):
             return Reply("refused", difference)
         if self.rerun_refusal and hello.role == "learner" and members.get(hello.who) is None:
             return Reply("refused", self.rerun_refusal)
@@ -214,18 +211,6 @@ def describe_sites(member: Member, others: Collection[Member]) -> str:
         "separate sites. Sites are weighted by the size of their data, not by their steps: that of "
         f"{member.name} gets {member.dataset_size / sum(sizes.values()):.0%} of the weight"
     )
-
-
-def adapter_difference(task: TaskSettings | None, hello: Hello) -> str:
-    """Return why a learner's adapter does not fit a --model run, or ''. As version 0, it would lock others out."""
-    if task is None or not task.model or hello.role == "observer":
-        return ""
-    adapter = hello.provenance.adapter
-    if (adapter.get("r", 0), adapter.get("lora_alpha", 0)) == (task.lora, task.resolved_lora_alpha):
-        return ""
-    if not task.lora:
-        return "the run trains the full model, but yours has an adapter; remove the adapter"
-    return f"your adapter differs from the run's; use LoRA rank {task.lora} with lora_alpha={task.resolved_lora_alpha}"
 
 
 def model_difference(layout: Layout, hello: Hello) -> str:

@@ -260,8 +260,6 @@ class SyncerCore:
                 is_leaving = (member := self.rounds.members.get(message.who)) is not None and member.leaving
                 if is_leaving and not message.is_marker:
                     self.end_of_run.note_last_delta(real)
-            case Fetch(what="data"):
-                pass  # the loop serves it
             case Fetch():
                 if message.term == self.leader.term:
                     self.store.retransmissions.request(message)

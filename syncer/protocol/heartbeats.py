@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from ...common.config import RunSettings, SyncerConfig
-from ...common.net.messages import DataOffer, SyncerHeartbeat, Who
+from ...common.net.messages import SyncerHeartbeat, Who
 from ...common.version import __version__
 
 
@@ -53,10 +53,6 @@ class HeartbeatSchedule:
     def set_settings(self, settings: RunSettings) -> None:
         """Include these run settings in all further heartbeats."""
         self._fields["settings"] = settings.to_map()
-
-    def offer_data(self, offer: DataOffer) -> None:
-        """Announce in all further heartbeats that learners can download this archive of training data."""
-        self._fields["data_offer"] = offer
 
     def build(self, **state: Any) -> SyncerHeartbeat:
         """Return a heartbeat with the run's constant fields and those in `state`."""

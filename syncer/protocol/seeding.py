@@ -35,7 +35,7 @@ from ..model.global_model import GlobalModel
 from ..rounds.membership import MAX_WAITING, SILENCE_SECONDS
 from ..status.tracker import SyncerState
 from .actions import PublishStatus
-from .admission import adapter_difference, layout_of, plan_for
+from .admission import layout_of, plan_for
 from .heartbeats import UrgentState
 from .leader import Leader, Reply, SyncerPhase
 from .start_gate import EXPECTED_SECONDS, StartGate
@@ -193,8 +193,6 @@ class Seeding:
 
     def reply(self, hello: Hello, now: float) -> Reply:
         """Answer a join request, asking for the initial model if no other learner is uploading it. Raises Malformed."""
-        if difference := adapter_difference(self._config.task, hello):
-            return Reply("refused", difference)
         if hello.role == "observer" or not hello.bulk_connected:
             return Reply("wait", "the run has no version 0 yet")
         if self._config.init is not None:  # its weights replace those of any checkpoint

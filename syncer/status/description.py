@@ -15,7 +15,7 @@ def describe_training(layout: Layout, task: TaskSettings | None) -> dict[str, An
     rank = layout.provenance.adapter.get("r")
     metrics: dict[str, Any] = {"parameters": layout.parameters}
     if task is not None:
-        name = public_name(task.model) or ("byte-level transformer" if task.task == "text" else task.task)
-        metrics |= {"batch_sequences": task.sequences_per_step, "peak_lr": task.inner_lr}
+        name = "byte-level transformer" if task.task == "text" else task.task
+        metrics |= {"batch_sequences": task.batch_sequences, "peak_lr": task.inner_lr}
     adapter = f"LoRA rank {rank}" if isinstance(rank, int) and 0 < rank <= layout.parameters else ""
     return metrics | {"model_name": ", ".join(filter(None, (name, adapter)))}

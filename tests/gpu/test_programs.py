@@ -68,21 +68,6 @@ def test_fsdp2(tmp_path: Path) -> None:
 
 
 @pytest.mark.extras
-@pytest.mark.parametrize("how", [("--lora", "2"), ()], ids=["LoRA", "all weights"])
-def test_a_hugging_face_model(tmp_path: Path, how: tuple[str, ...]) -> None:
-    transformers = pytest.importorskip("transformers")
-    tokenizer = transformers.ByT5Tokenizer()
-    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
-    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=len(tokenizer), **sizes))
-    for each in (tokenizer, model):
-        each.save_pretrained(tmp_path / "model")
-    data = ("--data", str(EXAMPLES.parent / "README.md"), "--sequence-length", "32", "--batch-sequences", "4")
-    # Global steps are timed, so on a busy machine a short run could end during the learning rate's warm-up.
-    folder = up(tmp_path, "--model", str(tmp_path / "model"), *how, *data, "--steps", "300", "--inner-lr", "0.01")
-    assert has_learned(folder, 0.99)
-
-
-@pytest.mark.extras
 @pytest.mark.parametrize("example", ["huggingface_trainer", "lightning_trainer", "accelerate_loop"])
 def test_a_trainer(tmp_path: Path, example: str) -> None:
     pytest.importorskip("lightning" if example == "lightning_trainer" else "accelerate")

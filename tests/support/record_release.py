@@ -15,8 +15,8 @@ from typing import Any
 import msgpack
 import upgrade_script
 import zmq
-from decoupled_diloco.common.net.frames import encode, split
-from decoupled_diloco.common.net.messages import MESSAGES, DataChunk, Notice, Ping, Stop
+from decoupled_diloco.common.net.frames import encode
+from decoupled_diloco.common.net.messages import MESSAGES, Notice, Ping, Stop
 from decoupled_diloco.common.net.sockets import Address
 from decoupled_diloco.common.run.folder import RunFolder
 from run import Process, wait_until_ended
@@ -32,7 +32,6 @@ RARE_MESSAGES = [
     Stop(run="it", name="owner"),
     Ping(run="it", name="a", nonce=1, reply_bytes=4, payload=b"ping"),
     Notice(run="it", name="a", incarnation=1, term=1, kind="reset", message="fetch every fragment again"),
-    DataChunk(run="it", name="a", fragment=0, **split(b"data")[0]),
 ]
 MACHINE_FILES = {"logs", "command.json", "run.json", "report.html"}
 

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from decoupled_diloco.common.run.evaluation import EvaluationRow
 from decoupled_diloco.common.run.folder import Manifest, Setup
 from decoupled_diloco.launcher.command import SavedCommand
-from decoupled_diloco.recipes.task import SavedStream
 from decoupled_diloco.syncer.protocol.bookkeeping import EntryState
 from decoupled_diloco.syncer.status.tracker import SavedStatus
 from decoupled_diloco.syncer.storage import log
@@ -26,7 +25,6 @@ DOCUMENTS = {
     "manifest": Manifest,
     "settings": Setup,
     "status": SavedStatus,
-    "stream": SavedStream,
     "version_zero": VersionZeroState,
 }
 

@@ -18,12 +18,11 @@ from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.recipes.evaluator import main as evaluate_run
 from decoupled_diloco.recipes.main import main
-from decoupled_diloco.recipes.state_file import FOLDER, read_state
 from decoupled_diloco.recipes.text_task import load_corpus
 from decoupled_diloco.recipes.transformer import Transformer
 from facts import raises_with
-from logged import logged
 from manual_syncer import ManualSyncer, settings
+from safetensors.torch import load_file
 from transport import free_port, running_broker
 from waiting import wait_for
 
@@ -128,18 +127,16 @@ def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: ManualS
     assert goodbye.reason == "finished"
 
 
-def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: ManualSyncer, book: Path) -> None:
+def test_a_stopped_learner_says_goodbye_and_saves_the_final_model_after_a_restart(
+    run: ManualSyncer, book: Path
+) -> None:
     process = started("learner", run.address, "--data", str(book), "--threads", "1")
     wait_for(lambda: any(heartbeat.local_steps > 3 for heartbeat in run.all_of(LearnerHeartbeat)), "inner steps", 60)
     run.call()
     run.merge()
-    assert run.call().t >= SETTINGS.checkpoint_every
-    run.merge()
-    (file,) = wait_for(lambda: list(Path(FOLDER).glob("*/state.safetensors")), "a save at the run's checkpoint")
     process.send_signal(signal.SIGTERM)
     assert ended(process) == 143
-    goodbye = run.wait_for(Goodbye)[-1]
-    assert (goodbye.reason, goodbye.local_steps) == ("left", read_state(file)["batches"]["count"])
+    assert run.wait_for(Goodbye)[-1].reason == "left"
 
     def finish() -> None:
         wait_for(
@@ -149,11 +146,21 @@ def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: Manua
         )
         run.finish()
 
-    with logged(book.parent) as events, ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor() as pool:
         pool.submit(finish)
-        assert main(config(run), data=book, is_named=False) == 0
-        assert events("state_restored")[0]["total_steps"] == goodbye.local_steps
-    assert not Path(FOLDER).exists()
+        assert main(config(run), data=book) == 0
+    Transformer(TASK, seed=0).load_state_dict(load_file("text-model/model.safetensors"))
+
+
+@pytest.mark.parametrize(
+    ("changes", "facts"),
+    [({"needs_data": True}, ["run text", "--data"]), ({"task": TaskSettings(model="gpt2")}, ["--model", "trl sft"])],
+    ids=["the owner's text", "a fine-tune of 0.8.0"],
+)
+def test_a_learner_does_not_train_the_default_task_in_place_of_the_runs(run: ManualSyncer, facts: list[str]) -> None:
+    with raises_with(SettingError, *facts):
+        main(config(run))
+    assert run.all_of(Hello) == []
 
 
 @pytest.mark.usefixtures("default_sighup")

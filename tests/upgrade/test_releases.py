@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import tarfile
 from pathlib import Path
@@ -10,17 +11,30 @@ from typing import Any
 import msgpack
 import pytest
 import upgrade_script
-from decoupled_diloco.common.errors import ProtocolMismatch
+from decoupled_diloco.cli.commands import run_command
+from decoupled_diloco.common.errors import Malformed, ProtocolMismatch
 from decoupled_diloco.common.net.frames import decode, encode, unpack_layout
 from decoupled_diloco.common.net.messages import PROTOCOL, Hello
 from decoupled_diloco.common.run.folder import RunFolder
-from record_release import RELEASES, RUNS
+from facts import assert_mentions
+from record_release import RELEASES, RUNS, kind_of
 from run import Process
 from stored_fields import current_records, spelled
 from transport import free_port
 from upgrade_script import ROWS, STEPS, logged_steps
 
 each_release = pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda path: path.name)
+REMOVED = {
+    "data",  # the message of --share-data
+    "heartbeat.data_offer",
+    "stream",  # the file of --save-state
+    "stream.task",
+    "evaluations.perplexity",
+    *(f"settings.task.{name}" for name in ("revision", "lora", "lora_alpha", "lora_targets", "columns", "hold_out")),
+    *(f"settings.task.{name}" for name in ("gradient_accumulation", "gradient_checkpointing", "eval_sequences")),
+    *(f"settings.task.{name}" for name in ("model_commit", "model_signature")),
+}
+"""The messages, records and fields of 0.8.0 that went with --model: the one exception to resuming earlier runs."""
 
 
 def unpack_run(release: Path, ending: str, place: Path) -> RunFolder:
@@ -33,6 +47,8 @@ def assert_kept(recorded: Any, rewritten: Any, path: str) -> None:
     """Assert that each recorded field has survived. A renamed one would otherwise take its default in silence."""
     if isinstance(recorded, dict):
         for name, value in recorded.items():
+            if f"{path}.{name}" in REMOVED:
+                continue
             assert name in rewritten, f"{path}.{name} is no longer read"
             assert_kept(value, rewritten[name], f"{path}.{name}")
     elif isinstance(recorded, list):
@@ -76,6 +92,10 @@ def test_recorded_messages_keep_every_field_or_report_their_protocol(release: Pa
             with pytest.raises(ProtocolMismatch):
                 decode(frames)
             continue
+        if kind_of(frames) in REMOVED:
+            with pytest.raises(Malformed):
+                decode(frames)
+            continue
         message = decode(frames)
         assert_kept(header, msgpack.unpackb(encode(message)[1]), message.KIND)
         if isinstance(message, Hello):
@@ -87,5 +107,22 @@ def test_stored_fields_keep_their_names_and_defaults_and_new_ones_are_optional(r
     """A renamed field would silently take its default in every resumed run."""
     current = current_records()
     for path, *released in map(str.split, (release / "stored_fields.txt").read_text().splitlines()):
-        assert set(released) <= {spelled(field, path) for field in current[path]}, path
+        if path in REMOVED:
+            continue
+        kept = {field for field in released if f"{path}.{field}" not in REMOVED}
+        assert kept <= {spelled(field, path) for field in current[path]}, path
         assert {field.encode_name for field in current[path] if field.required} <= set(released), path
+
+
+@pytest.mark.parametrize("command", ["up --resume it", "up --init it@{step}", "syncer --run it", "sample it"])
+def test_a_run_of_the_removed_trainer_can_only_be_exported(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = unpack_run(RELEASES / "0.8.0", "paused", tmp_path)
+    for file in folder.path.rglob("settings.json"):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"task": {"model": "org/base", "lora": 8}}))
+    monkeypatch.chdir(tmp_path)
+
+    assert run_command(command.format(step=folder.saved_step()).split()) == 2
+    assert_mentions(capsys.readouterr().err, "diloco export runs/it --model org/base --merge", "trl sft")
+    assert run_command(["export", "it", "--to", "it.safetensors"]) == 0

@@ -487,7 +487,7 @@
         points: sampled(history.loss), dots: known(sampled(history.loss)).length === 1 },
       evaluated && { label: evaluated.name, fill: "accent", width: 2.5, points: onAxis(evaluated.points), dots: isSparse(evaluated.points) },
     ].filter((curve) => curve && known(curve.points).length);
-    const unit = (curve) => (curve.label === "Validation" ? `Validation (nats/${view.loss_unit})` : curve.label);
+    const unit = (curve) => (curve.label === "Validation" ? "Validation (nats/byte)" : curve.label);
     show("loss-legend", [...main].reverse().map((curve) => key(curve.fill, unit(curve))));
     const joins = onAxis(history.joins.filter(([seconds]) => seconds > START_SECONDS), "seconds");
     const hasLegend = learners.length > 1 && learners.length <= LEARNER_COLORS;

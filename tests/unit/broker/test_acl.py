@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public=role) for role in ROLES}
-ADDRESSED = ("welcome", "notice", "receipt", "fragment", "keyframe", "data")
+ADDRESSED = ("welcome", "notice", "receipt", "fragment", "keyframe")
 FROM_LEARNERS = ("hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed")
 SAID: dict[str, set[str]] = {
     "syncer": {"heartbeat", "call", "ping", "stop", *ADDRESSED},
@@ -146,7 +146,7 @@ def test_a_gate_forgets_a_revoked_grant() -> None:
 def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
     whole = heartbeat_topic("run") if kind == "heartbeat" else f"run/{kind}/".encode()
     assert admits(role, whole) is (kind in HEARD[role])
-    is_receiver = role == "learner" if kind == "data" else role != "syncer"
+    is_receiver = role != "syncer"
     assert admits(role, topic(kind, "bob")) is (
         kind in HEARD[role] or kind == "ping" or (kind in ADDRESSED and is_receiver)
     )

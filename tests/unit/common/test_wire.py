@@ -45,7 +45,6 @@ from decoupled_diloco.common.net.messages import (
     PROTOCOL,
     Call,
     Chunked,
-    DataOffer,
     Delta,
     Fetch,
     Hello,
@@ -213,9 +212,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "gaps": COUNTS,
     "digest": text(64),
     "tokens_from": COUNTS,
-    "what": st.sampled_from(["update", "keyframe", "data"]),
+    "what": st.sampled_from(["update", "keyframe"]),
     "needs_data": st.booleans(),
-    "data_offer": st.none() | st.builds(DataOffer, st.integers(1, 2**28), st.just("0f" * 32)),
     "chunks": tuples(st.integers(0, 2**22), FETCH_WINDOW),
     "tokens_to": COUNTS,
     "steps_from": COUNTS,
@@ -259,7 +257,7 @@ def messages(draw: st.DrawFn, kind: str) -> Message:
                 PARTICULAR[of] if (of := (kind, field.name)) in PARTICULAR else FIELDS[field.name]
             )
     if issubclass(cls, Chunked):
-        values |= draw(st.sampled_from(split(draw(PAYLOADS), None, cls.OWN_CHUNK_BYTES)))
+        values |= draw(st.sampled_from(split(draw(PAYLOADS))))
     return cls(**values)
 
 
@@ -308,7 +306,6 @@ def test_every_field_of_every_message_declares_its_limits() -> None:
         (Hardware, {"machine": "\x1b[2J"}),
         (Provenance, {"base": "\u202e"}),
         (RowSample, {"rows": 1, "is_stored": True, "columns": [["a\nb", []]]}),
-        (DataOffer, {"size": 1, "digest": "0" * 64 + "\n"}),
         (DataReport, {"drawn": [[4, 4]]}),
         (DataReport, {"corpus": {"key": -1}}),
         (DataReport, {"corpus": {"key": 1, "is_table": True}}),

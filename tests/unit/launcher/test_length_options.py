@@ -17,8 +17,8 @@ from decoupled_diloco.common.run.folder import Setup
 from decoupled_diloco.launcher.length import with_new_length, with_resumed_length
 from decoupled_diloco.launcher.preflight import new_setup, prepare, syncer_config
 
-MODEL = Setup(settings=RunSettings(), task=TaskSettings(model="any"))
-STARTED = replace(MODEL, settings=RunSettings(steps=10, epochs=1.0, shares_job=True))
+DEMO = Setup(settings=RunSettings(), task=TaskSettings())
+STARTED = replace(DEMO, settings=RunSettings(steps=10, epochs=1.0, shares_job=True))
 
 
 def length(setup: Setup) -> tuple[int, float]:
@@ -91,10 +91,10 @@ def test_a_resume_in_a_terminal_can_return_to_an_earlier_length(
             assert (stored.settings.steps, stored.max_time) == (steps, max_time)
 
 
-def test_only_a_model_defaults_to_one_epoch() -> None:
-    assert length(with_new_length(MODEL, {})) == (0, 1)
-    assert length(with_new_length(MODEL, {"steps": 7})) == (7, 0)
-    assert length(with_new_length(replace(MODEL, task=TaskSettings()), {})) == (RunSettings.steps, 0)
+def test_the_demo_has_a_default_number_of_steps() -> None:
+    assert length(with_new_length(DEMO, {})) == (RunSettings.steps, 0)
+    assert length(with_new_length(DEMO, {"steps": 7})) == (7, 0)
+    assert length(with_new_length(DEMO, {"epochs": 2.0})) == (0, 2)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_epochs_neither_end_a_run_in_the_past_nor_replace_its_steps() -> None:
     with pytest.raises(SettingError, match=r"--epochs 0\.5 would end it at step 5, but it has reached step 10"):
         resumed(STARTED, {"epochs": 0.5})
     with pytest.raises(SettingError, match="use --steps"):
-        resumed(MODEL, {"epochs": 2.0})
+        resumed(DEMO, {"epochs": 2.0})
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("90s", 90), ("45m", 2700), ("1h30m", 5400), ("0.5d", 43_200), ("0", 0)])

@@ -10,17 +10,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import DilocoError, Diverged, Orphaned, SaveFailed, SettingError
 from decoupled_diloco.common.run.folder import MANIFEST, VERSION_ZERO
 from decoupled_diloco.launcher import restarts
 from decoupled_diloco.launcher.child_processes import spawn
-from decoupled_diloco.launcher.config import UpConfig
 from decoupled_diloco.launcher.preflight import prepare
 from decoupled_diloco.launcher.programs import Program, learner_devices
 from decoupled_diloco.launcher.restarts import MAX_FAILURES, MAX_FAILURES_BEFORE_MERGE, Role
 from decoupled_diloco.launcher.supervisor import Supervisor
-from decoupled_diloco.launcher.up import join_inputs
 from waiting import wait_for
 
 FAILS = "echo 'Too many open files'; exit 1"
@@ -173,13 +170,3 @@ def test_learners_are_spread_over_the_gpus(
 ) -> None:
     monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
     assert learner_devices(device, 2) == expected
-
-
-def test_the_join_command_names_only_what_the_run_cannot_supply() -> None:
-    on_hub, in_folder = TaskSettings(model="org/it", model_commit="a" * 40), TaskSettings(model="/it")
-    local, remote = (UpConfig(data=Path("a.jsonl"), host=host) for host in (None, "hub"))
-    assert join_inputs(TaskSettings(), UpConfig()) == []
-    assert join_inputs(on_hub, local) == ["--data", "a.jsonl"]
-    assert join_inputs(in_folder, local) == ["--model", "/it", "--data", "a.jsonl"]
-    assert join_inputs(in_folder, remote) == ["--model", "FOLDER", "--data", "FILE"]
-    assert "--share-model" not in join_inputs(in_folder, UpConfig(learners=0)), "pasting a command is no consent"

@@ -13,12 +13,11 @@ import torch
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.recipes.main import declared_job, train
-from decoupled_diloco.recipes.saved_state import SavedState
-from decoupled_diloco.recipes.task import Batch, BatchStream, Examples, Task, schedule
+from decoupled_diloco.recipes.task import Batch, Examples, Task, schedule
 from decoupled_diloco.recipes.text_task import TextTask
 from scripted_run import Learner, Run
 
-TASK = TaskSettings(model="any", batch_sequences=2, gradient_accumulation=2)
+TASK = TaskSettings(batch_sequences=4)
 
 
 @dataclass
@@ -41,10 +40,9 @@ def add(run: Run, rows: int, epochs: float = 1.0, data: str = "a", at: float = 0
             return 1.0
 
     def script(me: Learner) -> None:
-        stream = BatchStream(task, 0, "a", 1)
         optimizers = [torch.optim.SGD(me.model.parameters())]  # on a busy machine, the loop logs its rate
         stop = threading.Event()
-        train(me.session, task, me.model, optimizers, stream, examples=examples, saved=SavedState(), stop=stop)
+        train(me.session, task, me.model, optimizers, examples=examples, stop=stop)
 
     task = Recording(TASK)
     job = declared_job(RunSettings(epochs=epochs), task, examples)
@@ -66,7 +64,7 @@ def test_learners_share_the_rows(rows: int, epochs: float) -> None:
     run.finish(*run.learners)
     visits = Counter(row for seen in team for row in seen.rows)
     assert len(visits) >= min(epochs, 1) * rows
-    assert epochs * rows <= visits.total() <= epochs * rows + len(team) * 2 * TASK.sequences_per_step
+    assert epochs * rows <= visits.total() <= epochs * rows + len(team) * 2 * TASK.batch_sequences
 
 
 @pytest.mark.parametrize("rows", [5, 9, 13])
@@ -105,7 +103,7 @@ def test_initial_learners_with_different_data_each_see_all_of_theirs(rows: int) 
     run.finish()
     assert run.rounds.settings.steps == 25
     assert len(set(first.rows)) == rows
-    assert len(set(second.rows)) >= 100 - TASK.sequences_per_step  # only the pacer is sure to take the last step
+    assert len(set(second.rows)) >= 100 - TASK.batch_sequences  # only the pacer is sure to take the last step
 
 
 def test_a_late_learner_with_other_data_of_the_same_size_takes_no_rows() -> None:
@@ -119,13 +117,13 @@ def test_a_late_learner_with_other_data_of_the_same_size_takes_no_rows() -> None
 @pytest.mark.parametrize(("size", "trained", "count"), [(9, 9, 1), (17, 17, 2), (18, 18, 3), (200, 180, 23)])
 def test_an_epoch_of_text_predicts_all_training_bytes(tmp_path: Path, size: int, trained: int, count: int) -> None:
     (tmp_path / "text").write_bytes(bytes(range(size)))
-    examples = TextTask(TaskSettings(sequence_length=8), tmp_path / "text").examples(tmp_path)
+    examples = TextTask(TaskSettings(sequence_length=8), tmp_path / "text").examples()
     inputs, targets = examples.batch(range(examples.count))
     assert examples.count == count
     assert set(targets.flatten().tolist()) == set(range(1, trained))
     assert torch.equal(inputs + 1, targets)
 
 
-def test_a_task_has_no_epochs_by_default(tmp_path: Path) -> None:
+def test_a_task_has_no_epochs_by_default() -> None:
     with pytest.raises(SettingError, match="use --steps instead of --epochs"):
-        Task.examples(TextTask(TaskSettings()), tmp_path)
+        Task.examples(TextTask(TaskSettings()))

@@ -9,12 +9,11 @@ from typing import cast
 
 import pytest
 import torch
-from decoupled_diloco.common.config import TaskSettings
+from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.timing import Progress
 from decoupled_diloco.recipes import main
-from decoupled_diloco.recipes.saved_state import SavedState
-from decoupled_diloco.recipes.task import Batch, BatchStream
+from decoupled_diloco.recipes.task import Batch
 from decoupled_diloco.recipes.text_task import TextTask
 
 TASK = TaskSettings(layers=1, width=32, sequence_length=8, batch_sequences=1, inner_lr=1e-2)
@@ -33,12 +32,13 @@ class Counting:
     """A session of a run that is over after three steps."""
 
     def __init__(self) -> None:
+        self.name = "a"
         self.local_steps = 0
         self.losses: list[float] = []
 
     @property
     def adapter(self) -> SimpleNamespace:
-        return SimpleNamespace(total_steps=self.local_steps)
+        return SimpleNamespace(settings=RunSettings(), incarnation=1)
 
     @property
     def progress(self) -> Progress:
@@ -58,15 +58,7 @@ class Counting:
 def trained(stop: threading.Event) -> Counting:
     session, task = Counting(), Zeros(TASK)
     model = task.model(seed=0)
-    main.train(
-        cast("Session", session),
-        task,
-        model,
-        task.optimizers(model),
-        BatchStream(task, 0, "a", 1),
-        saved=SavedState(),
-        stop=stop,
-    )
+    main.train(cast("Session", session), task, model, task.optimizers(model), stop=stop)
     return session
 
 

@@ -1,21 +1,16 @@
-"""The files of --model: a local folder, or a pinned snapshot from the Hugging Face Hub.
+"""Loads Hugging Face models from a folder or the Hub, for `diloco export` and `diloco plan`.
 
-A run's settings arrive over the network. A model that only the run names must therefore be public: it is never looked
-up as a path, and never requested with the user's token. This module imports neither torch nor transformers.
+The name of a run's base model comes from a learner, over the network. Unless the user repeats it as --model, it must be
+a public model: it is never looked up as a path, and never requested with the user's token.
 """
 
 from __future__ import annotations
 
-import errno
-import hashlib
 import json
 import os
 import re
-import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import replace
-from http import HTTPStatus
 from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -24,36 +19,31 @@ from textwrap import shorten
 from traceback import extract_tb
 from typing import Any
 
-from ..common.config import TaskSettings
-from ..common.errors import DilocoError, MissingLibrary, SettingError, Unavailable
+from ..common.errors import DilocoError, MissingLibrary, SettingError
 
-SEQUENCE_LENGTH = 512
-BATCH_SEQUENCES = 4
-# Default peak learning rates with --model: for LoRA and for full fine-tuning.
-LORA_LR = 2e-4
-FULL_LR = 2e-5
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*")
 _SMALL_FILES = ["*.json", "*.jinja", "*.txt", "*.model"]
-_LOCAL_ERRORS = (errno.ENOSPC, errno.EIO, errno.ENETUNREACH, errno.EHOSTUNREACH)
 _WEIGHTS = "model*.safetensors"
 _TOKENIZER_PATHS = ("fast_tokenizer_files", "gguf_file", "init_inputs", "merges", "vocab")
 _TOKENIZER_CLASS = re.compile(r"\w*(Tokenizer|TokenizerFast|Backend)")
-_SAFE_VERSIONS = {"jinja2": "3.1.6", "pyarrow": "15", "transformers": "5.6"}
-"""Lower bounds of the libraries that parse what a hub supplies. With older ones, a template, a Parquet file or a
-configuration can run code. pip enforces these bounds only if this package is installed with its huggingface extra."""
+_OTHER_MODELS = "for other models, use `diloco plan --params` or `diloco export --to FILE.safetensors`"
+_SAFE_TRANSFORMERS = "5.6"
+"""With an older transformers, a model's configuration can run code. pip enforces this bound only if this package is
+installed with its huggingface extra."""
 
 
 def require(*libraries: str) -> None:
     """Raise MissingLibrary unless these libraries are installed, in versions that are safe for untrusted files."""
     for library in libraries:
         if find_spec(library) is None:
-            # Also name what training needs later, so that one installation is enough.
-            needed = dict.fromkeys((library, "transformers", "peft", "datasets"))
+            # Also name what is needed later, so that one installation is enough.
+            needed = dict.fromkeys((library, "transformers", "peft"))
             raise MissingLibrary.of("a Hugging Face model", *needed, extra="huggingface")
-        if (least := _SAFE_VERSIONS.get(library)) and _release(found := version(library)) < _release(least):
-            raise MissingLibrary(
-                f"{library} {found} is too old to read untrusted files safely; run: pip install '{library}>={least}'"
-            )
+    if "transformers" in libraries and _release(version("transformers")) < _release(_SAFE_TRANSFORMERS):
+        raise MissingLibrary(
+            f"transformers {version('transformers')} is too old to read untrusted files safely; run: pip install "
+            f"'transformers>={_SAFE_TRANSFORMERS}'"
+        )
 
 
 def _release(text: str) -> list[int]:
@@ -69,63 +59,12 @@ def explained(subject: str) -> Iterator[None]:
         raise
     except Exception as error:
         message, *_ = re.split(r"(?<=[a-z)])[.] ", " ".join(str(error).split()))
-        raise _error_type(error)(f"{subject}: {shorten(message, 300) or type(error).__name__}") from error
-
-
-def _error_type(error: BaseException | None) -> type[SettingError]:
-    """Return Unavailable if a network, Hub or disk failure caused `error`, and otherwise SettingError."""
-    while error is not None:
-        status = getattr(getattr(error, "response", None), "status_code", None) or 0
-        is_network = isinstance(error, ConnectionError | TimeoutError | socket.gaierror)
-        if is_network or status >= HTTPStatus.TOO_MANY_REQUESTS or getattr(error, "errno", None) in _LOCAL_ERRORS:
-            return Unavailable
-        error = error.__cause__ or error.__context__
-    return SettingError
-
-
-def new_task_settings(given: Mapping[str, Any]) -> TaskSettings:
-    """Return the task settings of a new run. With --model, pin its commit and choose defaults that suit it."""
-    settings = TaskSettings.of(given)
-    if not settings.model:
-        return settings
-    is_folder = Path(settings.model).is_dir()
-    if is_folder and settings.revision:
-        raise SettingError(f"--model {settings.model} is a folder, which has no revisions; omit --revision")
-    folder = fetch(settings.model, settings.revision, trusted=True, weights=False)
-    facts = _signature(folder)
-    positions = int(float(facts.get("max_position_embeddings", facts.get("n_positions", "0"))))
-    defaults = {
-        "inner_lr": LORA_LR if settings.lora else FULL_LR,
-        "sequence_length": positions if 0 < positions < SEQUENCE_LENGTH else SEQUENCE_LENGTH,
-        "batch_sequences": BATCH_SEQUENCES,
-        "hold_out": given.get("eval_data") is None,
-    }
-    return replace(
-        TaskSettings.of({**defaults, **given}),
-        model=full_name(settings.model),
-        model_commit="" if is_folder else folder.name,
-        model_signature=",".join(f"{name}={value}" for name, value in facts.items()),
-    )
+        raise SettingError(f"{subject}: {shorten(message, 300) or type(error).__name__}") from error
 
 
 def full_name(model: str) -> str:
     """Return a Hub name as it is, and a folder as an absolute path."""
     return str(Path(model).resolve()) if model and Path(model).is_dir() else model
-
-
-def model_folder(settings: TaskSettings, own: str, *, weights: bool) -> Path:
-    """Return the folder with the run's model. `own` is this user's --model, or "" to use the run's."""
-    name = own or settings.model
-    folder = fetch(name, settings.model_commit if name == settings.model else "", trusted=bool(own), weights=weights)
-    facts = _signature(folder)
-    for entry in settings.model_signature.split(","):
-        key, _, expected = entry.partition("=")
-        if facts.get(key, expected) != expected:
-            raise SettingError(
-                f"--model {name} differs from the run's model in its {key} ({facts[key]}, not {expected}); set "
-                f"--model to a copy of {settings.model} as it was when the run started"
-            )
-    return folder
 
 
 def fetch(name: str, revision: str, *, trusted: bool, weights: bool) -> Path:
@@ -158,7 +97,7 @@ def fetch(name: str, revision: str, *, trusted: bool, weights: bool) -> Path:
 
 def _download(name: str, revision: str | None, *, trusted: bool, weights: bool) -> Path:
     require("huggingface_hub")
-    import huggingface_hub as hub  # noqa: PLC0415
+    import huggingface_hub as hub
 
     try:
         if not trusted:  # the cache also serves private models without a token, so ask the Hub first
@@ -177,7 +116,7 @@ def _download(name: str, revision: str | None, *, trusted: bool, weights: bool) 
             config = hub.try_to_load_from_cache(name, "config.json", revision=revision)
             if isinstance(config, str) and (not weights or any(Path(config).parent.glob(_WEIGHTS))):
                 return Path(config).parent
-        raise _error_type(error)(f"cannot download model {name}: {_diagnosis(error, name, trusted=trusted)}") from error
+        raise SettingError(f"cannot download model {name}: {_diagnosis(error, name, trusted=trusted)}") from error
     return Path(path)
 
 
@@ -199,7 +138,7 @@ def _without_progress_bars() -> Iterator[None]:
 
 def _diagnosis(error: BaseException, name: str, *, trusted: bool) -> str:
     """Return the reason why a model's download failed, with a remedy."""
-    from huggingface_hub import errors  # noqa: PLC0415
+    from huggingface_hub import errors
 
     if isinstance(error, errors.LocalEntryNotFoundError):
         error = error.__cause__ or error
@@ -266,31 +205,103 @@ def _check_weights(name: str, folder: Path) -> None:
             )
 
 
-def _signature(folder: Path) -> dict[str, str]:
-    """Return a model's fingerprint: its numeric configuration, and hashes of its vocabulary and chat template.
-
-    All learners must have the same fingerprint. Unlike a file hash, it survives save_pretrained().
-    """
-    with explained(f"cannot read the model in {folder}"):
-        config = _read_json(folder / "config.json")
-        for section in ("text_config", "rope_scaling", "rope_parameters"):
-            config |= config.get(section) or {}
-        facts = {
-            name: f"{value:.10g}"
-            for name, value in config.items()
-            if type(value) in (int, float) and not name.endswith("_token_id")
-        }
-        if tokenizer := _read_json(folder / "tokenizer.json"):
-            facts["vocabulary"] = _short_hash(tokenizer["model"]["vocab"])
-        template = _read_json(folder / "tokenizer_config.json").get("chat_template")
-        if (file := folder / "chat_template.jinja").exists():
-            template = file.read_text("utf-8")
-        return facts | {"chat template": _short_hash(template) if template else "none"}
-
-
-def _short_hash(value: object) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:12]
-
-
 def _read_json(path: Path) -> dict[str, Any]:
     return dict(json.loads(path.read_bytes())) if path.exists() else {}
+
+
+def load_config(folder: Path, name: str) -> Any:
+    """Load the configuration of a causal language model that needs no code from the Hub."""
+    with explained(f"cannot load model {name}"):
+        import transformers
+
+        transformers.utils.logging.disable_progress_bar()
+        config = transformers.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        # A configuration can name kernels on the Hub, which transformers would download and run. Keyword arguments do
+        # not prevent that: in transformers 5.6, the file's private keys override them.
+        config._attn_implementation = "eager" if config.output_attentions else None  # noqa: SLF001
+        config._experts_implementation = None  # noqa: SLF001
+    if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        raise SettingError(f"model {name} ({config.model_type}) is not a causal language model; {_OTHER_MODELS}")
+    if any(getattr(each, "quantization_config", None) for each in (config, config.get_text_config())):
+        raise SettingError(f"model {name} is quantized; set --model to the unquantized original")
+    return config
+
+
+def load_tokenizer(folder: Path, name: str) -> Any:
+    with explained(f"cannot load the tokenizer of model {name}"):
+        from transformers import AutoTokenizer
+
+        tokenizer = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+    # Before transformers 5.10, save_pretrained() uses these names as paths without checking them.
+    for template in tokenizer.chat_template if isinstance(tokenizer.chat_template, dict) else ():
+        if not re.fullmatch(r"[\w .-]+", str(template)):
+            raise SettingError(
+                f"model {name} has a chat template named {template!r}, which is not a plain file name; rename it, or "
+                "use a different model"
+            )
+    return tokenizer
+
+
+def load_model(folder: Path, name: str, *, pretrained: bool) -> Any:
+    """Load the model in `folder` in f32, with its weights or with random ones."""
+    options = {"config": load_config(folder, name), "dtype": "float32", "trust_remote_code": False}
+    with explained(f"cannot load model {name}"):
+        from transformers import AutoModelForCausalLM
+
+        if not pretrained:
+            return AutoModelForCausalLM.from_config(**options)
+        # With use_kernels, which recent releases enable by default, train() and eval() download code on a GPU.
+        model, report = AutoModelForCausalLM.from_pretrained(
+            folder, local_files_only=True, use_safetensors=True, use_kernels=False, output_loading_info=True, **options
+        )
+    if missing := report["missing_keys"]:
+        raise SettingError(f"model {name} has no weights for {min(missing)}; set --model to a complete language model")
+    return model
+
+
+def trainable_size(name: str, revision: str, lora_rank: int, lora_targets: str) -> tuple[int, int]:
+    """Count what a causal language model would train, without downloading its weights.
+
+    Args:
+        name: A Hub name or a folder, given by this machine's user.
+        revision: The branch, tag or commit on the Hub; "" for the default branch.
+        lora_rank: The rank of a LoRA adapter, or 0 to train all weights.
+        lora_targets: Comma-separated modules to adapt, "all-linear", or "" for peft's default.
+
+    Returns:
+        The numbers of trainable parameters and of trainable tensors.
+
+    Raises:
+        SettingError: The model cannot be read, or has no such modules.
+    """
+    import torch
+
+    require("transformers", *(["peft"] if lora_rank else []))
+    folder = fetch(name, revision, trusted=True, weights=False)
+    for library in ("transformers.modeling_utils", *(["peft"] if lora_rank else [])):
+        import_module(library)  # not on the meta device, which would apply to their constants
+    with torch.device("meta"), explained(f"cannot load model {name}"):
+        model = load_model(folder, name, pretrained=False)
+        if lora_rank:
+            model = _with_lora(model, name, lora_rank, lora_targets.replace(",", " ").split())
+    sizes = [parameter.numel() for parameter in model.parameters() if parameter.requires_grad]
+    return sum(sizes), len(sizes)
+
+
+def _with_lora(model: Any, name: str, rank: int, targets: list[str]) -> Any:
+    import peft
+
+    for target in targets:  # peft ignores a misspelled name if another one matches
+        if targets != ["all-linear"] and not any(f".{n}".endswith(f".{target}") for n, _ in model.named_modules()):
+            layers = {path.split(".")[-2] for path, weight in model.named_parameters() if weight.ndim == 2}
+            raise SettingError(
+                f"model {name} has no module {target}; choose --lora-targets from {', '.join(sorted(layers))}"
+            )
+    targets = targets or peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type)
+    config = peft.LoraConfig(
+        task_type="CAUSAL_LM",
+        r=rank,
+        target_modules=targets if targets and targets != ["all-linear"] else "all-linear",
+        fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),
+    )
+    return peft.get_peft_model(model, config)
