@@ -13,6 +13,7 @@ import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
+from functools import partial
 from importlib.util import find_spec
 from itertools import chain
 from pathlib import Path
@@ -256,7 +257,8 @@ def _run_learner(context: click.Context, command: tuple[str, ...], options: dict
         given |= ScriptOptions.of(options).script_environment(options["run"], share_model=share_model)
         if isinstance(key := options["key"], KeyText):
             given[variable("key")] = os.fsdecode(key.content)
-        return run_learner_command(command, given, options["name"])
+        check = partial(_check_invitation, options) if is_invited else None
+        return run_learner_command(command, given, options["name"], check)
     reject_options(ScriptOptions.types(), "applies only to your own script; add `-- COMMAND`")
     from ..learner.net.discovery import resolve_name
 
@@ -271,6 +273,15 @@ def _run_learner(context: click.Context, command: tuple[str, ...], options: dict
     show_sentences()
     _open_log(context, config.name, config, **work)
     return run_learner(config, **work)
+
+
+def _check_invitation(options: dict[str, Any]) -> None:
+    """Raise DilocoError unless the hub accepts the invitation. A script may load for minutes before it finds out."""
+    from ..learner.net.discovery import discover
+    from ..recipes.terminal import show_sentences
+
+    show_sentences()
+    discover(options["broker"], "", options["join_timeout_seconds"], options["key"])
 
 
 @group.command(
@@ -293,18 +304,11 @@ def join(context: click.Context, /, invitation: tuple[str, ...], command: tuple[
 
     Example: diloco join dd1_... -- python train.py
     """
-    from ..learner.net.discovery import discover
-    from ..recipes.terminal import show_sentences
+    from ..common.net.auth_keys import held_key, run_of
 
     options |= read_invitation(invitation, prompt=True)
-    show_sentences()
-    # Report a bad invitation now, and not after a model has been loaded.
-    heartbeat = discover(options["broker"], "", options["join_timeout_seconds"], options["key"])
-    if not (heartbeat.task or command):
-        raise SettingError(
-            f"run {heartbeat.run} trains its owner's script; add that command, as in `-- python train.py`"
-        )
-    return _run_learner(context, command, options | {"run": heartbeat.run})
+    options["run"] = run_of(held_key(options["key"]), "", options["key"])
+    return _run_learner(context, command, options)
 
 
 @group.command()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +23,9 @@ from ..common.schema import Record
 _FILE = "command.json"
 _PLAIN_WORD = re.compile(r"[\w./][\w./-]*")
 """Neither an option, nor an assignment or a URL."""
+_GPU_DRIVERS = tuple(Path("/dev", name) for name in ("nvidiactl", "kfd", "dxg"))
+"""The device files of NVIDIA's driver, of AMD's, and of WSL 2."""
+_GPU_QUERY_SECONDS = 30
 
 
 class SavedCommand(Record, frozen=True, kw_only=True):
@@ -93,14 +97,26 @@ def visible_gpus(device: str) -> list[str]:
         raise SettingError(f"--device {device} cannot be assigned to a command; use auto, cpu, cuda or cuda:N")
     listed = os.environ.get("CUDA_VISIBLE_DEVICES")
     if listed is None:
-        from ..common.tensors.device import device_count
-
-        gpus = [str(index) for index in range(device_count("cuda"))]
+        gpus = [str(index) for index in range(_count_gpus(is_expected=device != "auto"))]
     else:
         gpus = [gpu for gpu in listed.replace(" ", "").split(",") if gpu not in ("", "-1")]
     if match[1] is not None and int(match[1]) >= len(gpus):
         raise SettingError(f"--device {device} does not exist: {len(gpus)} GPUs are visible")
     return gpus if match[1] is None else [gpus[int(match[1])]]
+
+
+def _count_gpus(*, is_expected: bool) -> int:
+    """Count this machine's CUDA or ROCm GPUs. Importing torch takes seconds, so that is the last resort."""
+    with suppress(OSError, subprocess.SubprocessError):
+        query = ["nvidia-smi", "--query-gpu=index", "--format=csv,noheader"]
+        listing = subprocess.run(query, capture_output=True, check=True, timeout=_GPU_QUERY_SECONDS).stdout
+        if count := sum(line.strip().isdigit() for line in listing.splitlines()):
+            return count
+    if not (is_expected or any(driver.exists() for driver in _GPU_DRIVERS)):
+        return 0
+    from ..common.tensors.device import device_count
+
+    return device_count("cuda")
 
 
 def split_gpus(gpus: list[str], copies: int) -> list[list[str]]:

@@ -7,7 +7,8 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Mapping, Sequence
+import threading
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -19,23 +20,29 @@ from .command import expand
 from .wrappers import send_signal, suspend_wrappers
 
 
-def run_learner_command(command: Sequence[str], environment: Mapping[str, str], name: str | None) -> int:
+def run_learner_command(
+    command: Sequence[str], environment: Mapping[str, str], name: str | None, check: Callable[[], object] | None = None
+) -> int:
     """Run `command` with additional environment variables, and forward stop signals to it.
 
     `{learner}` in the command expands to `name`. The default is the host name, which differs between containers and,
     unlike a learner's default name, survives a restart.
 
+    `check` runs in a thread while the command loads. If it raises a DilocoError, the command is killed.
+
     Returns:
         0 if the run has finished, or the exit code of a stop signal.
 
     Raises:
-        DilocoError: The command failed. The error has the message and exit code of its session's error, if any.
+        DilocoError: `check` or the command failed. The error has the message and exit code of the command's session
+            error, if any.
     """
     command = expand(command, name or socket.gethostname())
     if not shutil.which(command[0]):
         raise SettingError(f"{command[0]!r} is not an executable; pass the full command, such as `python train.py`")
     children: list[subprocess.Popen[bytes]] = []
     signals: list[int] = []
+    refusals: list[DilocoError] = []
 
     def forward(number: int, _frame: object) -> None:
         signals.append(number)
@@ -43,6 +50,13 @@ def run_learner_command(command: Sequence[str], environment: Mapping[str, str], 
             if number == signal.SIGTERM:
                 send_signal(suspend_wrappers(child.pid, outcome.recorded_pids(Path(folder))), number)
             child.send_signal(number)
+
+    def kill_if_refused(child: subprocess.Popen[bytes], check: Callable[[], object]) -> None:
+        try:
+            check()
+        except DilocoError as error:
+            refusals.append(error)
+            child.kill()
 
     handle_stop_signals(forward)
     with TemporaryDirectory(prefix="diloco-outcomes-") as own_folder:
@@ -53,7 +67,11 @@ def run_learner_command(command: Sequence[str], environment: Mapping[str, str], 
         children.append(child)
         if signals:
             child.send_signal(signals[0])
+        if check is not None:
+            threading.Thread(target=kill_if_refused, args=(child, check), daemon=True).start()
         code = child.wait()
+        if refusals:
+            raise refusals[0]
         result = outcome.overall_outcome(
             128 - code if code < 0 else code, outcome.recorded(Path(folder)), stop_exit_code() if signals else None
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from itertools import count
 from pathlib import Path
@@ -31,7 +31,7 @@ from ..common.run.folder import RUNS, RunFolder, Setup, find_run
 from ..common.run.tensorboard import check_installed
 from ..common.tensors.fragmentation import balanced_plan
 from ..syncer.storage.origin import Origin, find_origin, split_init
-from .command import Command
+from .command import Command, visible_gpus
 from .config import ROUTE_OPTIONS, UpConfig
 from .hub import local_host
 from .length import (
@@ -74,6 +74,8 @@ class Prepared:
     """The run folder's lock file, which is held until this `diloco up` exits."""
     command: Command | None = None
     """The command that learners run; None for the built-in learner."""
+    gpus: list[str] = field(default_factory=list)
+    """The CUDA_VISIBLE_DEVICES entries that the copies of the command divide among them."""
 
 
 def _check_optimizer(setup: Setup, config: UpConfig) -> None:
@@ -125,10 +127,13 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
         if config.data is None and setup.data_hash != origin.setup.data_hash:
             raise SettingError(f"{origin.setup.settings.run} was not trained on the default text; pass its --data")
     _check_optimizer(setup, config)
+    gpus = visible_gpus(config.device) if command else []
     config = _with_ports(config, setup.settings.run, {})
     folder = create_run(config.directory or RUNS / setup.settings.run, setup, config.storage)
     setup = replace(setup, storage=folder.setup().storage)
-    return Prepared(folder=folder, setup=setup, config=config, fresh=True, lock=_lock(folder), command=command)
+    return Prepared(
+        folder=folder, setup=setup, config=config, fresh=True, lock=_lock(folder), command=command, gpus=gpus
+    )
 
 
 def _task_options(given: Mapping[str, Any]) -> list[str]:
@@ -228,10 +233,11 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
             setup = replace(setup, local={**(setup.local or config.remembered()), **routes})
         _check_optimizer(setup, config)
         _check_exporters(config)
+        gpus = visible_gpus(config.device) if command else []
         config = _with_ports(config, setup.settings.run, folder.run_map())
         save_setup(folder, setup, changes_length=setup.applied_options != saved.applied_options)
         stack.pop_all()
-    return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock, command=command)
+    return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock, command=command, gpus=gpus)
 
 
 def _check_time_left(folder: RunFolder, setup: Setup) -> None:

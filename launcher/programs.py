@@ -19,7 +19,7 @@ from ..common.run.folder import RunFolder
 from ..common.run.tape import FOLDER
 from . import reaper
 from .child_processes import Launch, spawn
-from .command import Command, split_gpus, visible_gpus
+from .command import Command, split_gpus
 from .hub import key_file, local_host
 from .ports import free_port
 from .preflight import Prepared
@@ -88,7 +88,7 @@ def learners(prepared: Prepared) -> list[Program]:
     if prepared.command is None:
         devices = learner_devices(config.device, len(names))
         return [_built_in_learner(prepared, name, device) for name, device in zip(names, devices, strict=True)]
-    shares = split_gpus(visible_gpus(config.device), len(names))
+    shares = split_gpus(prepared.gpus, len(names))
     return [
         Program(name, Role.SCRIPT, partial(_launch_script, prepared, prepared.command, name, gpus), tuple(gpus))
         for name, gpus in zip(names, shares, strict=True)

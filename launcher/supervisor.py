@@ -113,20 +113,20 @@ class Supervisor:
 
     # --- start -------------------------------------------------------------------------------------------------------
     def start(self) -> None:
-        """Start all processes. Learners start before the evaluator, so that training begins sooner."""
+        """Start all processes. The learners come first: they take the longest to load, and then wait for the rest."""
         prepared = self.prepared
         config = self.prepared.config
-        if config.redis is None:
-            store = EmbeddedRedis(self.folder.path / "logs", config.redis_port)
-            self.add(programs.Program("redis", Role.SERVICE, store.start))
-            self.redis = store.url
         if config.host is not None:
             for name in (REMOTE, "syncer", "evaluator", *self.learners):  # before the broker reads their grants
                 key_file(self.folder, name)
             write_text(self.folder.address_file, public_address(config.host, config.broker_port) + "\n")
+        self.start_learners()
+        if config.redis is None:
+            store = EmbeddedRedis(self.folder.path / "logs", config.redis_port)
+            self.add(programs.Program("redis", Role.SERVICE, store.start))
+            self.redis = store.url
         self.add(programs.broker(prepared))
         self.add(programs.syncer(prepared, self.redis))
-        self.start_learners()
         if config.evaluator:
             self.add(programs.evaluator(prepared))
         self.write_run_map()

@@ -112,7 +112,7 @@ def follow(run: str, redis: str | None) -> None:
 
 
 def _wait_for_start(run: str) -> None:
-    """Wait for a run that has no folder yet. `diloco up` creates it after its checks, which may download a model."""
+    """Wait for a run that has no folder yet. `diloco up` creates it after its checks."""
     folder = RunFolder(RUNS / run)
     if folder.holds_run or RunFolder(Path(run)).holds_run:
         return

@@ -53,8 +53,8 @@ def task_of(heartbeat: SyncerHeartbeat, data: Path | None) -> Task:
     """
     if not heartbeat.task:
         raise SettingError(
-            f"run {heartbeat.run} has no built-in task, because its learners bring their own model; join it from your "
-            "own script with decoupled_diloco.join()"
+            f"run {heartbeat.run} trains its owner's script; add that command, as in `-- python train.py`, or call "
+            "decoupled_diloco.join() in a script"
         )
     settings = TaskSettings.from_map(heartbeat.task)
     settings.check_supported(heartbeat.run)

@@ -33,7 +33,7 @@ try:
 except ImportError as error:
     raise MissingLibrary.of("`diloco dashboard`", "starlette", "uvicorn", extra="dashboard") from error
 
-CACHE_SECONDS = 1.0
+CACHE_SECONDS = 0.2
 """How long the run's view is cached, so that all open pages share one reading."""
 LINGER_SECONDS = 5.0
 """Time for open pages to fetch the final state before --exit-when-finished takes effect."""

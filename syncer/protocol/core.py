@@ -276,6 +276,7 @@ class SyncerCore:
             return
         if member is not None and member.is_restored:
             self.time_limit.count_outage(real)
+        self.end_of_run.has_observers |= hello.role == "observer"
         reply = self.admission.hello(hello, now, finished=self.is_finished)
         gets_final_model = (reply.verdict, hello.role) == ("finished", "learner")
         if gets_final_model and self.end_of_run.wait_for(hello.who, now):

@@ -2,7 +2,7 @@
 
 After the last rounds, the syncer saves the final model and announces its hash. Each learner fetches what it lacks,
 verifies the hash, and sends a Goodbye when its script closes the session. The syncer exits once each learner has left
-or has been silent for too long, and no other peer is fetching the model.
+or has been silent for too long, and no observer is fetching the model.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from ...common.printable import first_names
 from ..rounds.rounds import Rounds
 
 LINGER_SECONDS = 2.0
-"""Once all learners have left a finished run, the syncer exits after this long without a message. Observers send no
-Goodbye, and may still be fetching.
+"""Once all learners have left a finished run that has observers, the syncer exits after this long without a message.
+Observers send no Goodbye, and may still be fetching.
 """
 RETURN_LINGER_SECONDS = 10.0
 """A syncer that was restarted on a finished run exits after this long without a message, instead of LINGER_SECONDS,
@@ -54,6 +54,8 @@ class EndOfRun:
         """When the learners were first asked to leave. The stop follows once they have."""
         self.serves_until_stopped = False
         """Nothing waits for this syncer's exit, so it serves a finished run until it is stopped. Set by the caller."""
+        self.has_observers = False
+        """Whether an observer has asked this syncer to join. Set by the caller."""
         self.first_peer_seconds = config.drain_seconds
         """How long a syncer that starts on a finished run waits for its first peer, plus the time to load the model."""
         self._config = config
@@ -161,11 +163,11 @@ class EndOfRun:
         A learner sends heartbeats until it holds the final model, and one whose script logs metrics keeps sending
         until it leaves. For example, with the default settings and a run that finishes at 0 s:
 
-        * All learners have the model and leave at 1 s. The syncer exits at 3 s.
-        * One of them downloads until 90 s, and then leaves. The syncer exits at 92 s.
-        * One has the model at 1 s, logs an evaluation at 20 s, and leaves. The syncer exits at 22 s.
+        * All learners have the model and leave at 1 s. The syncer exits at 1 s, or with an observer, by 3 s.
+        * One of them downloads until 90 s, and then leaves. The syncer exits at 90 s.
+        * One has the model at 1 s, logs an evaluation at 20 s, and leaves. The syncer exits at 20 s.
         * One crashes at 1 s, or has never logged and keeps its session open. The syncer exits at 31 s.
-        * One crashed 30 s before the end, and the others leave at 1 s. The syncer exits at 3 s.
+        * One crashed 30 s before the end, and the others leave at 1 s. The syncer exits at 1 s.
         * One has the model at 1 s, and its script keeps logging or hangs. The syncer exits at 601 s.
         """
         if self.stop_requested_at is not None:
@@ -184,6 +186,8 @@ class EndOfRun:
         return self._is_resumed and self._heard_at is None
 
     def _quiet_seconds(self) -> float:
+        if not (self._is_resumed or self.has_observers):
+            return 0.0
         linger = RETURN_LINGER_SECONDS if self._is_resumed else LINGER_SECONDS
         return min(linger, self._config.drain_seconds)
 

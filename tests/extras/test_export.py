@@ -108,7 +108,7 @@ def variant(folder: Path, place: Path, **changes: Any) -> Path:
     return place
 
 
-# --- loading ------------------------------------------------------------------------------------------------------------
+# --- loading ----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("lora", [0, 2])
 def test_a_plan_counts_the_trainable_parameters(folder: Path, lora: int, capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--model", str(folder / "gpt2"), "--lora", str(lora), "--step-seconds", "1", "--steps", "48", "--json"]
@@ -259,7 +259,7 @@ def test_an_exported_folder_gives_the_same_logits_and_tokens(
     assert again.decode(again(text, truncation=False)["input_ids"]) == text
 
 
-@pytest.mark.parametrize("targets", [None, "all-linear", ["lm_head"]])
+@pytest.mark.parametrize("targets", [r".*\.(c_attn|q_proj)", "all-linear", ["lm_head"]])
 @pytest.mark.parametrize("name", CONFIGS)
 def test_an_adapter_and_its_merge_give_the_same_logits(folder: Path, tmp_path: Path, name: str, targets: Any) -> None:
     model = load(folder / name, r=2, lora_alpha=6, target_modules=targets)

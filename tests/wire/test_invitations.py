@@ -26,8 +26,10 @@ from decoupled_diloco.learner.arguments import resolve_target
 from decoupled_diloco.learner.net import discovery
 from deployment import join_deployed
 from facts import assert_mentions, raises_with
+from run import Process, wait_until_ended
 from torch import nn
 from transport import free_port
+from waiting import wait_for
 
 INVITATION = Invitation(brokers="tcp://hub:1,tcp://[::1]:2", run="r", name="a", secret="1" * 40, broker_key="2" * 40)
 TEXT = INVITATION.text()
@@ -161,6 +163,19 @@ def test_a_revoked_or_outdated_invitation_is_refused_and_the_others_work(
         with pytest.raises(PeerLost) as caught:  # its hub may only be down
             discovery.discover(relayed.brokers, "", 1, relayed.key)
         assert "outdated" not in str(caught.value)
+
+
+def test_join_starts_its_command_before_the_hub_answers_and_kills_it_if_the_hub_refuses(tmp_path: Path) -> None:
+    prepared = hub(host="127.0.0.1")
+    outdated = invitation_for(hub(run="old", host="127.0.0.1", broker_port=prepared.config.broker_port).folder)
+    pid_file = tmp_path / "pid"
+    command = ["sh", "-c", f"echo $$ > {pid_file}; exec sleep 600"]
+    with Process(tmp_path, "join", outdated.text(), "--join-timeout", "3600", "--", *command) as join:
+        pid = int(wait_for(lambda: pid_file.exists() and pid_file.read_text(), "the command has started", 120))
+        with broker_of(prepared):
+            assert join.wait(120) == Refused.exit_code
+        assert "outdated" in join.error_message
+    wait_until_ended([pid])
 
 
 @pytest.mark.parametrize("name", ["syncer", "broker", "evaluator", "learner-1", "../learner"])

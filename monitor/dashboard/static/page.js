@@ -2,6 +2,7 @@
 "use strict";
 (() => {
   const POLL_MS = 2000;
+  const ENDING_POLL_MS = 200; // `diloco up` stops the server right after the end, which the page must not miss
   const SHOWN_LEARNERS = 12;
   const SHOWN_ALERTS = 4;
   const LEARNER_COLORS = 8; // --learner-0 and so on in page.css
@@ -696,7 +697,8 @@
       }
       queueMicrotask(draw); // so that an error in it cannot end the polling
     }
-    setTimeout(poll, POLL_MS);
+    const isEnding = view && !ui.offline && !isOver() && (view.run.state === "draining" || (view.run.seconds_left ?? Infinity) < 5);
+    setTimeout(poll, isEnding ? ENDING_POLL_MS : POLL_MS);
   }
 
   for (const button of $("axis").children) {

@@ -18,7 +18,7 @@ from decoupled_diloco.common.errors import DilocoError, Diverged, SettingError
 from decoupled_diloco.common.net.auth_keys import Key, KeyRing, revoke
 from decoupled_diloco.launcher import restarts
 from decoupled_diloco.launcher.child_processes import Tail
-from decoupled_diloco.launcher.command import Command, split_gpus
+from decoupled_diloco.launcher.command import Command, split_gpus, visible_gpus
 from decoupled_diloco.launcher.hub import REMOTE, key_file
 from decoupled_diloco.launcher.preflight import prepare
 from decoupled_diloco.launcher.supervisor import Supervisor
@@ -71,6 +71,25 @@ def test_each_copy_has_its_own_name_gpus_and_port(start: Start) -> None:
 @pytest.mark.parametrize(("gpus", "expected"), [("01234567", "01|23|45"), ("01", "0|1|0"), ("", "||")])
 def test_gpus_are_divided_evenly_or_shared(gpus: str, expected: str) -> None:
     assert "|".join(map("".join, split_gpus(list(gpus), 3))) == expected
+
+
+def test_gpus_are_counted_with_nvidia_smi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The machine has no GPUs, so a shell script prints the listing of one with three."""
+    program = tmp_path / "nvidia-smi"
+    program.write_text("#!/bin/sh\nprintf '0\\n1\\n2\\n'\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    assert visible_gpus("auto") == ["0", "1", "2"]
+    assert visible_gpus("cuda:2") == ["2"]
+    with raises_with(SettingError, "cuda:3", 3):
+        visible_gpus("cuda:3")
+
+
+def test_an_unusable_device_is_refused_before_anything_is_written(start: Start, tmp_path: Path) -> None:
+    with raises_with(SettingError, "--device cuda:9"):
+        start("true", device="cuda:9")
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize(

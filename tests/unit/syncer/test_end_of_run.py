@@ -33,18 +33,25 @@ def exit_time(end: EndOfRun, messages_at: Iterable[int], leaves_at: int | None =
 
 @pytest.mark.parametrize(
     ("messages_at", "leaves_at", "exits_at"),
-    [([1], 1, 3), (range(91), 90, 92), ([1, 20], 20, 22), ([1], None, 31), (range(1000), None, 600)],
+    [([1], 1, 1), (range(91), 90, 90), ([1, 20], 20, 20), ([1], None, 31), (range(1000), None, 600)],
     ids=["prompt", "slow download", "final evaluation", "crash", "endless requests"],
 )
-def test_the_syncer_exits_after_a_quiet_period(
+def test_the_syncer_exits_once_its_learners_have_left_or_are_silent(
     messages_at: Iterable[int], leaves_at: int | None, exits_at: int
 ) -> None:
     assert exit_time(finished(), messages_at, leaves_at) == exits_at
 
 
+def test_an_observer_gets_time_to_fetch_the_final_model() -> None:
+    end = finished()
+    end.has_observers = True
+    assert exit_time(end, [1, 2, 3], leaves_at=1) == 5
+
+
 @pytest.mark.parametrize(("heard_at", "exits_at"), [(-30, 3), (-21, 9), (0, 30)])
 def test_silence_counts_from_a_learners_own_last_message(heard_at: int, exits_at: int) -> None:
     end = finished(heard_at=heard_at)
+    end.has_observers = True
     end.note_heard(("another", 1), 1)
     end.note_activity(1)
     assert exit_time(end, []) == exits_at
