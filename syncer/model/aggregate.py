@@ -1,13 +1,7 @@
 """Aggregate outer gradients with weighted Radial-Directional Averaging (RDA) (arXiv 2604.21428, section 3).
 
-RDA averages the directions and the norms of each tensor separately. M nearly orthogonal outer gradients of norm R
-therefore yield norm R, whereas the plain mean yields R / sqrt(M). Both are weighted sums of the outer gradients; RDA's
-coefficients follow from their inner products.
-
-All arithmetic is in f64, without fused operations. An inner product is summed within each block of ALIGN elements, then
-across blocks in order. A weighted sum adds the outer gradients in the given order and rounds once at the end. For the
-integer codecs the sum within a block is exact, so every code path and every machine produces identical bits.
-Callers sort contributors by (name, incarnation), which makes the result independent of arrival order.
+`radial_directional_average` is the formula for one tensor. The syncer calls `merge`, which is its optimized form for a
+whole fragment.
 """
 
 from __future__ import annotations
@@ -16,7 +10,7 @@ import math
 from collections.abc import Sequence
 from concurrent.futures import Executor
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -44,33 +38,36 @@ becomes 1. One above MAX_STEP_SCALE is untested, and is capped.
 F64 = NDArray[np.float64]
 
 
-def paper_weight(tokens: int, steps: int) -> float:
-    """Return a delta's published merge weight, w = c_tokens * (c_tokens / c_steps) (arXiv 2604.21428, section 3).
+def radial_directional_average(deltas: Tensor, weights: Tensor) -> Tensor:
+    """Return the weighted RDA of one tensor's outer gradients: their mean norm times their mean direction.
 
-    The paper calls this "quantity x quality". It leaves `steps` = 0 undefined; the weight is then 0.
-    """
-    return tokens * tokens / steps if steps else 0.0
+        RDA(v_1, ..., v_M) = (sum w_i |v_i| / sum w_i) * phi(sum w_i phi(v_i) / sum w_i),  where phi(v) = v / |v|
 
-
-def step_scale(steps: Sequence[int], weights: Sequence[float]) -> float:
-    """Return the factor that extends a merge to as many inner steps as its typical delta covers.
-
-    The deltas of far and slow learners cover fewer steps, so averaging them in shortens the outer step. The correction
-    resembles the effective step count of FedNova (arXiv 2007.07481), and is not part of arXiv 2604.21428.
+    Outer gradients are nearly orthogonal, so the mean of M with norm R has norm R / sqrt(M). RDA keeps it at R.
 
     Args:
-        steps: The number of inner steps that each delta covers, all positive.
-        weights: The deltas' weights.
-
-    Returns:
-        The weighted median of `steps` divided by their weighted mean, limited to the range from 1 to `MAX_STEP_SCALE`.
-
+        deltas: f64, [M, elements]: the outer gradients v_i.
+        weights: f64, [M]: their weights w_i.
     """
-    pairs = list(zip(steps, weights, strict=True))
-    scale = weighted_quantile(pairs, 0.5) * math.fsum(weights) / math.fsum(count * weight for count, weight in pairs)
-    return min(scale, MAX_STEP_SCALE) if scale >= MIN_STEP_SCALE else 1.0
+    shares = weights / weights.sum()
+    norms = deltas.norm(dim=1)
+    directions = deltas / norms.where(norms > 0, 1.0)[:, None]  # the paper leaves phi(0) undefined; here it is 0
+    direction = shares @ directions
+    if direction.norm() < CANCELLED:
+        return shares @ deltas
+    radius = shares @ norms
+    return cast("Tensor", radius * direction / direction.norm())
 
 
+# --- the same formula, optimized --------------------------------------------------------------------------------------
+# RDA is a weighted sum of the outer gradients, and its coefficients depend only on their inner products. So `merge`
+# needs two passes, which can read int4 payloads without decoding them: `inner_products`, from which `_factors` derives
+# the coefficients, and `_combine`.
+#
+# All arithmetic is in f64, without fused operations. An inner product is summed within each block of ALIGN elements,
+# then across blocks in order. A weighted sum adds the outer gradients in the given order and rounds once at the end.
+# For the integer codecs the sum within a block is exact, so every code path and every machine produces identical bits.
+# Callers sort contributors by (name, incarnation), which makes the result independent of arrival order.
 class Aggregate(NamedTuple):
     """The aggregate of several outer gradients."""
 
@@ -144,8 +141,8 @@ def merge(
 def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:
     """Return the coefficient of each outer gradient for each tensor: f64, [tensors, M].
 
-    Weighted RDA (arXiv 2604.21428, section 3) is (sum w_i |v_i| / sum w_i) * phi(sum w_i phi(v_i) / sum w_i), where
-    phi(v) = v / |v| and phi(0) = 0. Tensors that use the weighted mean get `shares` as their coefficients.
+    This is `radial_directional_average` in terms of inner products: the mean direction is sum units_i * v_i, so its
+    squared length is sum units_i * units_j * <v_i, v_j>. Tensors that use the weighted mean get `shares`.
     """
     norms = np.sqrt(np.diagonal(products, axis1=1, axis2=2))
     units = np.divide(shares, norms, out=np.zeros_like(norms), where=norms > 0)
@@ -262,3 +259,31 @@ def _decoded(delta: Tensor, length: int) -> Tensor:
     if delta.dtype != torch.uint8:
         return delta
     return CODECS["int4"].decode_delta(torch.empty(length, dtype=torch.float32, device="cpu"), delta)
+
+
+# --- weights ----------------------------------------------------------------------------------------------------------
+def paper_weight(tokens: int, steps: int) -> float:
+    """Return a delta's published merge weight, w = c_tokens * (c_tokens / c_steps) (arXiv 2604.21428, section 3).
+
+    The paper calls this "quantity x quality". It leaves `steps` = 0 undefined; the weight is then 0.
+    """
+    return tokens * tokens / steps if steps else 0.0
+
+
+def step_scale(steps: Sequence[int], weights: Sequence[float]) -> float:
+    """Return the factor that extends a merge to as many inner steps as its typical delta covers.
+
+    The deltas of far and slow learners cover fewer steps, so averaging them in shortens the outer step. The correction
+    resembles the effective step count of FedNova (arXiv 2007.07481), and is not part of arXiv 2604.21428.
+
+    Args:
+        steps: The number of inner steps that each delta covers, all positive.
+        weights: The deltas' weights.
+
+    Returns:
+        The weighted median of `steps` divided by their weighted mean, limited to the range from 1 to `MAX_STEP_SCALE`.
+
+    """
+    pairs = list(zip(steps, weights, strict=True))
+    scale = weighted_quantile(pairs, 0.5) * math.fsum(weights) / math.fsum(count * weight for count, weight in pairs)
+    return min(scale, MAX_STEP_SCALE) if scale >= MIN_STEP_SCALE else 1.0

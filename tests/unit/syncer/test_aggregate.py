@@ -14,7 +14,7 @@ from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Fragment, Layout, TensorSpec
 from decoupled_diloco.syncer.model import aggregate
-from decoupled_diloco.syncer.model.aggregate import paper_weight, step_scale
+from decoupled_diloco.syncer.model.aggregate import paper_weight, radial_directional_average, step_scale
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples
@@ -75,6 +75,27 @@ def test_the_merge_is_the_formula_of_the_paper_tensor_by_tensor(
         part = slice(span.offset, span.stop)
         off = np.abs(merged[part].numpy() - want[part]).max()
         assert off <= 3e-6 * np.abs(np.stack([d[part].numpy() for d in deltas])).max()
+
+
+@pytest.mark.parametrize(
+    ("terms", "weights"),
+    [
+        pytest.param([(0, 1.0)], [3.0], id="one delta"),
+        pytest.param([(0, 1.0), (1, 100.0), (2, 0.01)], [5.0, 1.0, 0.5], id="unequal norms and weights"),
+        pytest.param([(0, 1.0), (1, 1.0), (2, 1.0)], [1.0, 0.0, 2.0], id="a weight of zero"),
+        pytest.param([(0, 1.0), (1, 0.0), (2, 1.0)], [1.0, 1.0, 2.0], id="a delta of zero"),
+        pytest.param([(0, 0.0), (1, 0.0)], [1.0, 1.0], id="only zeros"),
+        pytest.param([(0, 1.0), (0, -4.0)], [1.0, 1.0], id="opposite directions"),
+    ],
+)
+def test_the_plain_formula_agrees_with_the_merge_and_the_reference(
+    terms: list[tuple[int, float]], weights: list[float]
+) -> None:
+    deltas = [random_delta(MATRIX, seed, torch.float64) * factor for seed, factor in terms]
+    plain = radial_directional_average(torch.stack(deltas), torch.tensor(weights, dtype=torch.float64))
+    independent = reference.rda([delta.numpy() for delta in deltas], weights)
+    torch.testing.assert_close(plain, merge(MATRIX, deltas, weights), rtol=0, atol=1e-12)
+    torch.testing.assert_close(plain, torch.from_numpy(independent), rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
