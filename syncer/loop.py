@@ -1,7 +1,7 @@
 """The syncer's I/O loop: sockets, clocks, storage and merge threads. Read this file first, then protocol/core.py.
 
-The core makes all decisions. The loop feeds it messages and the time, and executes its actions. A new run has no model
-to build a core from, so a smaller loop (`_seed`) drives the seeding stage first.
+The core makes all decisions. The loop (`Syncer._serve`) feeds it messages and the time, and executes its actions.
+Startup and recovery (`_build_core`) and the final save (`_save_end`) are at the end of the class.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ..common.errors import (
 )
 from ..common.files import LineTail
 from ..common.log import Repeats, Silence
-from ..common.net.messages import Delta, Fetch, Hello, Message, Plane, Seed
+from ..common.net.messages import Delta, Hello, Message, Plane, Seed
 from ..common.process import outcome
 from ..common.process.limits import usable_cores
 from ..common.registry.client import redis_advice
@@ -37,7 +37,6 @@ from ..common.run.evaluation import from_evaluator
 from ..common.run.folder import RunFolder, parse_evaluations
 from ..common.run.metrics import LoggedValue
 from ..common.tensors.kernels import load_kernels
-from .data_server import DataServer
 from .final_results import ResultWriter, describe_finished_run, summarize, warn_outliers
 from .keep_alive import KeepAlive, Wait
 from .model import spill
@@ -99,7 +98,6 @@ class Syncer:
         self.config = config
         self.transport = transport
         self.telemetry = telemetry.guard.wrap(telemetry)
-        self._data = DataServer(config.data_archive, config.settings.run) if config.data_archive else None
         keep_gb = DEFAULT_KEEP_GB if config.keep_gb is None else config.keep_gb
         self.checkpoints = Checkpoints(
             open_storage(config.storage_location), keep_gb * 1e9, keeps_periodic=config.keep_gb is not None
@@ -161,6 +159,7 @@ class Syncer:
             raise self._error
 
     def _serve(self, core: SyncerCore, log: Log) -> None:
+        """Run the loop until the core ends it, and then save the run."""
         self.transport.on_malformed = lambda topic, error: core.undecodable(topic, error, self.clock.now())
         self._log_reader = LogReader(log, self.transport.wake)
         with closing(LogWriter(log, self.transport.wake)) as self._log_writer, closing(self._results):
@@ -170,206 +169,8 @@ class Syncer:
             if not isinstance(self._error, Superseded):
                 self._save_end(core)
 
-    def stop(self) -> None:
-        """Request a stop: finish the open rounds and save the run. Only sets a flag, so it is signal-safe."""
-        self._stop_requested = True
-
-    def dismiss(self) -> None:
-        """Like `stop`, but first tell the learners to upload their work and exit, because no syncer will follow."""
-        self._dismisses_learners = self._stop_requested = True
-
-    @property
-    def finished(self) -> bool:
-        """Whether all global steps are done. A stopped run is not finished and can be resumed."""
-        return self.core is not None and self.core.is_finished
-
-    # --- the start ---------------------------------------------------------------------------------------------------
-    def _build_core(self, log: Log) -> SyncerCore | None:
-        """Recover the stored model, or obtain version 0. Returns None if the syncer must exit before it has either."""
-        with self._busy("reading its checkpoint"):
-            restored = self.startup.restore()
-        self.config = self.startup.config
-        leader = self.leader = Leader(
-            self.config, log.term, secrets.randbits(53), time.monotonic(), guard=self.telemetry.guard
-        )
-        if self._data is not None:
-            leader.heartbeats.offer_data(self._data.offer)
-        return self._seed(leader) if restored is None else self._recover(leader, restored, log)
-
-    def _seed(self, leader: Leader) -> SyncerCore | None:
-        """Obtain and store the initial model, and return a core for it, or None if the syncer must exit first."""
-        self.startup.refuse_outdated(StoredRun())
-        seeding = Seeding(leader, read_model)
-        seeding.update_status(self.clock.now(), time.monotonic())
-        self._announce_start(leader, resumed=False, step=0)
-        while seeding.model is None and not leader.ended:
-            self._seeding_turn(leader, seeding)
-        if seeding.model is not None:
-            return self._start_run(leader, seeding, seeding.model)
-        self._close_writer()
-        if self._error is None:
-            self.telemetry.event("syncer_stopped", state="stopped", saved=True)
-            seeding.update_status(self.clock.now(), time.monotonic())
-            self._publish_status(leader)
-        return None
-
-    def _seeding_turn(self, leader: Leader, seeding: Seeding) -> None:
-        now, real = self._wait(leader, seeding.idle_seconds(time.monotonic()))
-        if self._stop_requested:
-            seeding.stop(now, dismisses_learners=self._dismisses_learners)
-        for message in self._messages():
-            # A Hello may cause --init to be read, and the last chunk of an upload causes it to be verified.
-            may_block = isinstance(message, Hello | Seed)
-            with self._busy("loading the initial model", seeding.upload_bytes) if may_block else nullcontext():
-                seeding.receive(message, now, real)
-            if seeding.model is not None:
-                return
-            self._flush_output(leader)
-        seeding.tick(now, real)
-        self._flush_output(leader)
-        self._send_data()
-
-    def _flush_output(self, leader: Leader) -> None:
-        """Execute the pending actions of the seeding stage."""
-        while leader.actions:
-            self._output(leader, cast("actions.Output", leader.actions.popleft()))
-
-    @contextmanager
-    def _busy(self, work: str, pending_bytes: int = 0) -> Iterator[None]:
-        """Run work on the whole model in this thread, with a deadline of its own. See `Deadline.postpone`."""
-        watchdog = Watchdog()
-        with watchdog.operation(pending_bytes), self._blocked_by(work, watchdog):
-            yield
-
-    @contextmanager
-    def _blocked_by(self, work: str, watchdog: Watchdog) -> Iterator[None]:
-        """Keep the lease and the learners while a thread's work blocks the loop. See `KeepAlive.during`."""
-        self._lease.busy(watchdog.has_stalled)
-        with self._keep_alive.during(Wait(work, watchdog.has_stalled), self.checkpoints.log.term):
-            yield
-        self._lease.busy(Deadline().has_passed)  # the code up to the next turn may hang too
-
-    def _start_run(self, leader: Leader, seeding: Seeding, model: GlobalModel) -> SyncerCore:
-        """Make version 0 durable, and return a core that serves it."""
-        config = self.config
-        needs_copy = config.storage and config.task is not None  # for an evaluator that starts after the first merge
-        copy_to = open_storage(config.directory) if needs_copy else None
-        with self._busy("writing the initial model"):
-            self.checkpoints.write_version_zero(model, copy_to)
-        RunFolder(config.directory.parent).initial_model.unlink(missing_ok=True)
-        leader.actions.event("seeded", source=seeding.source, fragments=model.plan.P, parameters=model.plan.parameters)
-        self._flush_output(leader)
-        core = self._new_core(leader, FragmentStore(model, leader.term), WriteAhead())
-        core.admission.gate.take_over(seeding.gate)
-        return core
-
-    def _recover(self, leader: Leader, restored: Restored, log: Log) -> SyncerCore:
-        """Replay the log onto a checkpoint, and return a core that continues from the result."""
-        telemetry = self.telemetry
-        settings = self.config.settings
-        for warning in restored.warnings:
-            telemetry.warn("checkpoint_damaged", message=warning)
-        with self._busy("replaying its log", 4 * restored.state.plan.parameters):
-            if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and settings.codec_down == "int4":
-                load_kernels(restored.state.plan.parameters)
-            store = FragmentStore(restored.state, leader.term)
-            wal = WriteAhead()
-            resumed = wal.replay(store, restored.bookkeeping, self._read_log(log, wal))
-            digests = [store.model.version_digest(p)[:16] for p in range(store.model.plan.P)]
-        members = {member.who for member in resumed.rounds.members} if resumed else ()
-        self.startup.refuse_outdated(StoredRun(store.model.versions, digests, members))
-        self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
-        core = self._new_core(leader, store, wal, resumed)
-        if resumed is not None:
-            telemetry.keep_published_step(core.steps)
-        core.update_status(self.clock.now(), time.monotonic())
-        self._announce_start(leader, resumed=True, step=core.rounds.clock.t)
-        if core.is_finished:
-            self._handle_finished_run(core)
-        return core
-
-    def _handle_finished_run(self, core: SyncerCore) -> None:
-        """Decide who gets the final model of a run that had finished before this syncer took over."""
-        config = self.config
-        message = describe_finished_run(config, core)
-        self.telemetry.event("already_finished", message=message)
-        if self._results_are_saved or config.serve_finished:  # this hub has seen the run end, or the user insists
-            core.end_of_run.serves_until_stopped = self._results_are_saved
-            if self.startup.follows_clean_finish:
-                # This syncer was started only to serve a script, which may prepare its data before it joins.
-                core.end_of_run.first_peer_seconds = config.drain_most_seconds
-        elif self.startup.follows_clean_finish and not config.keep_serving:
-            self.rerun_error = SettingError(message)
-        else:
-            # After a crash, the results may be unsaved, and the run's own learners may still wait for the model.
-            core.admission.rerun_refusal = message
-            core.end_of_run.serves_until_stopped = config.keep_serving
-
-    def _announce_start(self, leader: Leader, *, resumed: bool, step: int) -> None:
-        config = self.config
-        telemetry = self.telemetry
-        telemetry.event("syncer_started", term=leader.term, resumed=resumed, step=step)
-        for message in (*config.settings.advice(), *(redis_advice(config.redis) if config.redis is not None else ())):
-            telemetry.warn("advice", message=message)
-        self._publish_status(leader)
-        # The term comes last, so that Redis switches from the predecessor's state to this one's in one transaction.
-        telemetry.registry.write_term(leader.term)
-
-    def _read_log(self, log: Log, wal: WriteAhead) -> Iterator[tuple[int, Records]]:
-        """Yield the entries that `wal` has not replayed yet, waiting for the storage if necessary."""
-        warnings = Repeats(SLOW_SAVE_SECONDS)
-        while True:
-            try:
-                yield from ((entry.number, entry.records) for entry in log.read(wal.position))
-            except OSError as error:
-                problem = f"cannot read the log in {log.storage} ({error})"
-                if self._stop_requested:
-                    raise DilocoError(f"{problem}; restart the syncer once the storage is back") from error
-                if warnings.due(time.monotonic()):
-                    self.telemetry.warn("log_failed", message=f"{problem}; retrying")
-                time.sleep(MAX_RETRY_SECONDS)
-            else:
-                return
-
-    def _new_core(
-        self, leader: Leader, store: FragmentStore, wal: WriteAhead, resumed: Bookkeeping | None = None
-    ) -> SyncerCore:
-        """Return a core for version 0, or for a recovered model and its `resumed` bookkeeping."""
-        model = store.model
-        plan = store.model.plan
-        task = self.config.task
-        term = leader.term
-        if "int4" in (model.settings.codec_up, model.settings.codec_down):
-            # Compiling takes seconds and learners are waiting for heartbeats, so use a thread. Merges use torch
-            # meanwhile.
-            threading.Thread(target=load_kernels, args=(plan.parameters,), daemon=True).start()
-        sizes = [fragment.parameters for fragment in plan.fragments]
-        tape = open_tape(
-            self.config.tape,
-            model.settings,
-            sizes,
-            term=term,
-            plan_digest=plan.digest,
-            task=task.to_map() if task else None,
-            data_hash=self.config.data_hash,
-        )
-        rounds = Rounds(model.settings, sizes, term, tape)
-        if self.startup.initial_streams is not None:
-            rounds.continue_streams(self.startup.initial_streams)
-        now = self.clock.now()
-        real = time.monotonic()
-        core = SyncerCore(leader, rounds, store, now, wal=wal, unix_offset=time.time() - real)
-        if resumed is not None:
-            with self._busy("resuming the run", store.payload_bytes["model_bytes"]):  # hashes a finished run's model
-                core.resume(resumed, now, real)
-            core.end_of_run.restart_wait(time.monotonic())
-        self.telemetry.publish_fragments(model, rounds.clock.t)
-        if message := self.checkpoints.describe_small_budget(model):
-            self.telemetry.warn("no_older_checkpoints", message=message)
-        return core
-
-    # --- one turn ----------------------------------------------------------------------------------------------------
     def _turn(self, core: SyncerCore) -> None:
+        """Run one iteration of the loop: pass finished work, messages and the time to the core, and act for it."""
         now, real = self._wait(core.leader, self._idle_seconds(core))
         if self._stop_requested:
             (core.dismiss if self._dismisses_learners else core.stop)(real)
@@ -387,14 +188,27 @@ class Syncer:
         core.health.bulk_blocked = self.transport.blocked
         core.tick(now, real)
         self._carry_out(core)
-        self._send_data()
 
+    def stop(self) -> None:
+        """Request a stop: finish the open rounds and save the run. Only sets a flag, so it is signal-safe."""
+        self._stop_requested = True
+
+    def dismiss(self) -> None:
+        """Like `stop`, but first tell the learners to upload their work and exit, because no syncer will follow."""
+        self._dismisses_learners = self._stop_requested = True
+
+    @property
+    def finished(self) -> bool:
+        """Whether all global steps are done. A stopped run is not finished and can be resumed."""
+        return self.core is not None and self.core.is_finished
+
+    # --- input -------------------------------------------------------------------------------------------------------
     def _wait(self, leader: Leader, seconds: float) -> tuple[float, float]:
         """Wait up to `seconds` for messages, check the lease and the broker, and return the time as (now, real).
 
         `now` excludes pauses of this process and broker outages. `real` is `time.monotonic()`.
         """
-        self.transport.wait(0.0 if self._is_data_due else seconds)
+        self.transport.wait(seconds)
         self._lease.turn(connected=self.transport.is_connected)
         self.clock.turn(connected=self.transport.is_connected)
         kind, problem = self.transport.problem
@@ -403,15 +217,6 @@ class Syncer:
         leader.health.broker_problem = problem
         return self.clock.now(), time.monotonic()
 
-    def _send_data(self) -> None:
-        """Send one requested chunk of the shared data. This comes last in a turn, so that rounds go first."""
-        if self._data is not None and self._is_data_due:
-            self.transport.send(self._data.next_chunk())
-
-    @property
-    def _is_data_due(self) -> bool:
-        return self._data is not None and self._data.has_requests and not self.transport.blocked
-
     def _messages(self) -> Iterator[Message]:
         """Yield the received messages, but drop Hellos once the caller has spent HELLO_SECONDS on them."""
         hello_seconds = 0.0
@@ -419,8 +224,6 @@ class Syncer:
             began = time.monotonic()
             if isinstance(message, Hello) and hello_seconds >= HELLO_SECONDS:
                 continue
-            if self._data is not None and isinstance(message, Fetch) and message.what == "data":
-                self._data.request(message)
             yield message
             if isinstance(message, Hello):
                 hello_seconds += time.monotonic() - began
@@ -572,6 +375,191 @@ class Syncer:
             self._carry_out(core)
             for merge in merges:
                 self.telemetry.report_merge(core.store.model, merge.closed, merge.result, merge.update.t, merge.seconds)
+
+    # --- the start ---------------------------------------------------------------------------------------------------
+    def _build_core(self, log: Log) -> SyncerCore | None:
+        """Recover the stored model, or obtain version 0. Returns None if the syncer must exit before it has either."""
+        with self._busy("reading its checkpoint"):
+            restored = self.startup.restore()
+        self.config = self.startup.config
+        leader = self.leader = Leader(
+            self.config, log.term, secrets.randbits(53), time.monotonic(), guard=self.telemetry.guard
+        )
+        return self._seed(leader) if restored is None else self._recover(leader, restored, log)
+
+    def _seed(self, leader: Leader) -> SyncerCore | None:
+        """Obtain and store the initial model, and return a core for it, or None if the syncer must exit first.
+
+        A new run has no model to build a core from, so this stage has a smaller loop of its own.
+        """
+        self.startup.refuse_outdated(StoredRun())
+        seeding = Seeding(leader, read_model)
+        seeding.update_status(self.clock.now(), time.monotonic())
+        self._announce_start(leader, resumed=False, step=0)
+        while seeding.model is None and not leader.ended:
+            self._seeding_turn(leader, seeding)
+        if seeding.model is not None:
+            return self._start_run(leader, seeding, seeding.model)
+        self._close_writer()
+        if self._error is None:
+            self.telemetry.event("syncer_stopped", state="stopped", saved=True)
+            seeding.update_status(self.clock.now(), time.monotonic())
+            self._publish_status(leader)
+        return None
+
+    def _seeding_turn(self, leader: Leader, seeding: Seeding) -> None:
+        now, real = self._wait(leader, seeding.idle_seconds(time.monotonic()))
+        if self._stop_requested:
+            seeding.stop(now, dismisses_learners=self._dismisses_learners)
+        for message in self._messages():
+            # A Hello may cause --init to be read, and the last chunk of an upload causes it to be verified.
+            may_block = isinstance(message, Hello | Seed)
+            with self._busy("loading the initial model", seeding.upload_bytes) if may_block else nullcontext():
+                seeding.receive(message, now, real)
+            if seeding.model is not None:
+                return
+            self._flush_output(leader)
+        seeding.tick(now, real)
+        self._flush_output(leader)
+
+    def _flush_output(self, leader: Leader) -> None:
+        """Execute the pending actions of the seeding stage."""
+        while leader.actions:
+            self._output(leader, cast("actions.Output", leader.actions.popleft()))
+
+    @contextmanager
+    def _busy(self, work: str, pending_bytes: int = 0) -> Iterator[None]:
+        """Run work on the whole model in this thread, with a deadline of its own. See `Deadline.postpone`."""
+        watchdog = Watchdog()
+        with watchdog.operation(pending_bytes), self._blocked_by(work, watchdog):
+            yield
+
+    @contextmanager
+    def _blocked_by(self, work: str, watchdog: Watchdog) -> Iterator[None]:
+        """Keep the lease and the learners while a thread's work blocks the loop. See `KeepAlive.during`."""
+        self._lease.busy(watchdog.has_stalled)
+        with self._keep_alive.during(Wait(work, watchdog.has_stalled), self.checkpoints.log.term):
+            yield
+        self._lease.busy(Deadline().has_passed)  # the code up to the next turn may hang too
+
+    def _start_run(self, leader: Leader, seeding: Seeding, model: GlobalModel) -> SyncerCore:
+        """Make version 0 durable, and return a core that serves it."""
+        config = self.config
+        needs_copy = config.storage and config.task is not None  # for an evaluator that starts after the first merge
+        copy_to = open_storage(config.directory) if needs_copy else None
+        with self._busy("writing the initial model"):
+            self.checkpoints.write_version_zero(model, copy_to)
+        RunFolder(config.directory.parent).initial_model.unlink(missing_ok=True)
+        leader.actions.event("seeded", source=seeding.source, fragments=model.plan.P, parameters=model.plan.parameters)
+        self._flush_output(leader)
+        core = self._new_core(leader, FragmentStore(model, leader.term), WriteAhead())
+        core.admission.gate.take_over(seeding.gate)
+        return core
+
+    def _recover(self, leader: Leader, restored: Restored, log: Log) -> SyncerCore:
+        """Replay the log onto a checkpoint, and return a core that continues from the result."""
+        telemetry = self.telemetry
+        settings = self.config.settings
+        for warning in restored.warnings:
+            telemetry.warn("checkpoint_damaged", message=warning)
+        with self._busy("replaying its log", 4 * restored.state.plan.parameters):
+            if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and settings.codec_down == "int4":
+                load_kernels(restored.state.plan.parameters)
+            store = FragmentStore(restored.state, leader.term)
+            wal = WriteAhead()
+            resumed = wal.replay(store, restored.bookkeeping, self._read_log(log, wal))
+            digests = [store.model.version_digest(p)[:16] for p in range(store.model.plan.P)]
+        members = {member.who for member in resumed.rounds.members} if resumed else ()
+        self.startup.refuse_outdated(StoredRun(store.model.versions, digests, members))
+        self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
+        core = self._new_core(leader, store, wal, resumed)
+        if resumed is not None:
+            telemetry.keep_published_step(core.steps)
+        core.update_status(self.clock.now(), time.monotonic())
+        self._announce_start(leader, resumed=True, step=core.rounds.clock.t)
+        if core.is_finished:
+            self._handle_finished_run(core)
+        return core
+
+    def _handle_finished_run(self, core: SyncerCore) -> None:
+        """Decide who gets the final model of a run that had finished before this syncer took over."""
+        config = self.config
+        message = describe_finished_run(config, core)
+        self.telemetry.event("already_finished", message=message)
+        if self._results_are_saved or config.serve_finished:  # this hub has seen the run end, or the user insists
+            core.end_of_run.serves_until_stopped = self._results_are_saved
+            if self.startup.follows_clean_finish:
+                # This syncer was started only to serve a script, which may prepare its data before it joins.
+                core.end_of_run.first_peer_seconds = config.drain_most_seconds
+        elif self.startup.follows_clean_finish and not config.keep_serving:
+            self.rerun_error = SettingError(message)
+        else:
+            # After a crash, the results may be unsaved, and the run's own learners may still wait for the model.
+            core.admission.rerun_refusal = message
+            core.end_of_run.serves_until_stopped = config.keep_serving
+
+    def _announce_start(self, leader: Leader, *, resumed: bool, step: int) -> None:
+        config = self.config
+        telemetry = self.telemetry
+        telemetry.event("syncer_started", term=leader.term, resumed=resumed, step=step)
+        for message in (*config.settings.advice(), *(redis_advice(config.redis) if config.redis is not None else ())):
+            telemetry.warn("advice", message=message)
+        self._publish_status(leader)
+        # The term comes last, so that Redis switches from the predecessor's state to this one's in one transaction.
+        telemetry.registry.write_term(leader.term)
+
+    def _read_log(self, log: Log, wal: WriteAhead) -> Iterator[tuple[int, Records]]:
+        """Yield the entries that `wal` has not replayed yet, waiting for the storage if necessary."""
+        warnings = Repeats(SLOW_SAVE_SECONDS)
+        while True:
+            try:
+                yield from ((entry.number, entry.records) for entry in log.read(wal.position))
+            except OSError as error:
+                problem = f"cannot read the log in {log.storage} ({error})"
+                if self._stop_requested:
+                    raise DilocoError(f"{problem}; restart the syncer once the storage is back") from error
+                if warnings.due(time.monotonic()):
+                    self.telemetry.warn("log_failed", message=f"{problem}; retrying")
+                time.sleep(MAX_RETRY_SECONDS)
+            else:
+                return
+
+    def _new_core(
+        self, leader: Leader, store: FragmentStore, wal: WriteAhead, resumed: Bookkeeping | None = None
+    ) -> SyncerCore:
+        """Return a core for version 0, or for a recovered model and its `resumed` bookkeeping."""
+        model = store.model
+        plan = store.model.plan
+        task = self.config.task
+        term = leader.term
+        if "int4" in (model.settings.codec_up, model.settings.codec_down):
+            # Compiling takes seconds and learners are waiting for heartbeats, so use a thread. Merges use torch
+            # meanwhile.
+            threading.Thread(target=load_kernels, args=(plan.parameters,), daemon=True).start()
+        sizes = [fragment.parameters for fragment in plan.fragments]
+        tape = open_tape(
+            self.config.tape,
+            model.settings,
+            sizes,
+            term=term,
+            plan_digest=plan.digest,
+            task=task.to_map() if task else None,
+            data_hash=self.config.data_hash,
+        )
+        rounds = Rounds(model.settings, sizes, term, tape)
+        if self.startup.initial_streams is not None:
+            rounds.continue_streams(self.startup.initial_streams)
+        now = self.clock.now()
+        real = time.monotonic()
+        core = SyncerCore(leader, rounds, store, now, wal=wal, unix_offset=time.time() - real)
+        if resumed is not None:
+            with self._busy("resuming the run", store.payload_bytes["model_bytes"]):  # hashes a finished run's model
+                core.resume(resumed, now, real)
+            core.end_of_run.restart_wait(time.monotonic())
+        self.telemetry.publish_fragments(model, rounds.clock.t)
+        if message := self.checkpoints.describe_small_budget(model):
+            self.telemetry.warn("no_older_checkpoints", message=message)
+        return core
 
     # --- the end -----------------------------------------------------------------------------------------------------
     def _flush_log(self, core: SyncerCore) -> str:
