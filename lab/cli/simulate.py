@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 from decoupled_diloco.cli.environment import EnvironmentCommand, EnvironmentGroup
-from decoupled_diloco.cli.options_from_settings import AS_JSON, explicit_options, options_of, reject_options
+from decoupled_diloco.cli.options_from_settings import AS_JSON, options_of, reject_options
 from decoupled_diloco.common.config import (
     InnerOptimizerName,
     RunSettings,
@@ -27,7 +27,6 @@ from decoupled_diloco.common.process.limits import usable_cores
 from decoupled_diloco.common.process.loading import loading
 from decoupled_diloco.common.process.stdio import echo
 from decoupled_diloco.launcher.config import UpConfig
-from decoupled_diloco.recipes.options import LocalOptions
 
 from ..simulator.settings import ClusterPlan, FailureModel, GoodputPlan, LinkModel
 from .help_sections import GOODPUT_SECTIONS, RUN_SECTIONS
@@ -130,7 +129,6 @@ def bandwidth(*, table: bool, as_json: bool, **options: Any) -> None:
 @AS_JSON
 @options_of(RunSettings, leave_out=("epochs",))
 @options_of(TaskSettings)
-@options_of(LocalOptions, "eval_data")
 @options_of(FailureModel, leave_out=("step_seconds",))
 def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **options: Any) -> None:
     """Simulate a full run in virtual time, in one process.
@@ -141,8 +139,6 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
     Example: diloco-lab simulate run --learners 8 --slowest 2 --steps 240
     """
     with loading():
-        from decoupled_diloco.recipes.pretrained import new_task_settings
-
         from ..simulator import tables, virtual_run
 
     plan = ClusterPlan.of(options)
@@ -151,16 +147,13 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
         unused = [f.name for f in fields(TaskSettings) if f.name not in used]
         reject_options(("data", *unused), "has no effect with --cost-only, which trains no model")
     failures = FailureModel.of({**options, "step_seconds": FailureModel.step_seconds})
-    local = LocalOptions.of(options)
-    given = explicit_options(click.get_current_context())
-    settings, task = RunSettings.of(options), new_task_settings(given)
+    settings = RunSettings.of(options)
     result = virtual_run.run(
         plan,
         settings,
-        task,
+        TaskSettings.of(options),
         failures,
         data=data,
-        local=local,
         tape=tape,
         on_progress=partial(progress_printer("step"), total=settings.steps),
     )
@@ -170,10 +163,9 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
 @click.command(cls=EnvironmentCommand)
 @click.argument("tape", type=click.Path(path_type=Path))
 @_DATA
-@options_of(LocalOptions, "model")
 @click.option("--decisions", is_flag=True, help="Replay only the syncer's decisions, without training.")
 @AS_JSON
-def replay(tape: Path, data: Path | None, model: str, *, decisions: bool, as_json: bool) -> None:
+def replay(tape: Path, data: Path | None, *, decisions: bool, as_json: bool) -> None:
     """Replay a recorded run and verify that it is bit-identical.
 
     TAPE is the folder of a run that was started with --tape, or the tape itself. The run is retrained as recorded, and
@@ -191,9 +183,7 @@ def replay(tape: Path, data: Path | None, model: str, *, decisions: bool, as_jso
     if decisions:
         verdict = again.replay_decisions(recorded)
     else:
-        verdict = again.replay(
-            recorded, data, partial(progress_printer("merge"), total=merges), LocalOptions(model=model)
-        )
+        verdict = again.replay(recorded, data, partial(progress_printer("merge"), total=merges))
     echo(json_line(vars(verdict)) if as_json else tables.verdict(verdict))
 
 
@@ -246,7 +236,7 @@ def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
     Example: diloco-lab compare --suite quick --jobs 4
     """
     from ..experiments import runner
-    from ..experiments.analysis import differences, markdown, speedups
+    from ..experiments.analysis import differences, markdown
     from ..experiments.catalogue import SUITES, suite
 
     if options["list"]:
@@ -285,8 +275,7 @@ def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
             continue
         paths = runner.write(results, plan.out)
         found = [each.to_json() for each in differences(wanted, results.rows)]
-        faster = [each.to_json() for each in speedups(wanted, results.rows)]
-        reports.append({"suite": wanted.name, "rows": results.rows, "differences": found, "speedups": faster})
+        reports.append({"suite": wanted.name, "rows": results.rows, "differences": found})
         if not as_json:
             echo(markdown(wanted, results.rows))
             echo("written: " + ", ".join(map(str, paths)))

@@ -1,4 +1,4 @@
-"""Statistics and Markdown tables of a suite: differences in loss and speedups, paired by seed, with 95% intervals."""
+"""Statistics and Markdown tables of a suite: differences in loss, paired by seed, with 95% intervals."""
 
 from __future__ import annotations
 
@@ -89,51 +89,9 @@ class Difference:
         return f"within {self.within:+.1%}: not shown" if self.low <= self.within else f"more than {self.within:+.1%}"
 
 
-@dataclass(frozen=True)
-class Speedup:
-    """The time that a lone learner needs to reach a cell's loss, divided by the cell's time."""
-
-    cell: str
-    learners: int
-    mean: float
-    """Geometric mean over the seeds. NaN if a training diverged, or if a longer lone run had no lower loss."""
-    low: float
-    high: float
-    seeds: int
-    extrapolated: bool
-    """Whether, for any seed, the loss lies outside the range of the lone runs."""
-
-    def to_json(self) -> dict[str, Any]:
-        return _plain(vars(self))
-
-    def __str__(self) -> str:
-        if math.isnan(self.mean):
-            return "undefined"
-        span = f" ({self.low:.1f} to {self.high:.1f})" if self.seeds > 1 else ""
-        return f"{self.mean:.1f}x{span}{', extrapolated' * self.extrapolated}"
-
-
 def _plain(values: dict[str, Any]) -> dict[str, Any]:
     """Replace the numbers that JSON cannot hold with None."""
     return {name: None if isinstance(v, float) and not math.isfinite(v) else v for name, v in values.items()}
-
-
-def speedups(suite: Suite, rows: Sequence[Row]) -> list[Speedup]:
-    """Return the speedup of each cell outside the suite's `lone_curve`, over the seeds that have all results."""
-    rows = reported(suite, rows)
-    found = []
-    for cell in (each for each in suite.cells if suite.lone_curve and each.name not in suite.lone_curve):
-        losses = [_by_seed(rows, name, "val_b") for name in (cell.name, *suite.lone_curve)]
-        times = [_by_seed(rows, name, "virtual_seconds") for name in (cell.name, *suite.lone_curve)]
-        logs, extrapolated = [], False
-        for seed in sorted(set.intersection(*map(set, losses))):
-            (seconds, loss), *curve = ((time[seed], loss[seed]) for time, loss in zip(times, losses, strict=True))
-            logs.append(math.log(time_to_loss(curve, loss) / seconds))
-            extrapolated |= not curve[-1][1] <= loss <= curve[0][1]
-        if logs:
-            ends = (math.exp(value) for value in (mean(logs), *interval(logs)))
-            found.append(Speedup(cell.name, cell.learners, next(ends), next(ends), next(ends), len(logs), extrapolated))
-    return found
 
 
 def time_to_loss(curve: Sequence[tuple[float, float]], loss: float) -> float:
@@ -230,15 +188,14 @@ def markdown(suite: Suite, rows: Sequence[Row]) -> str:
 
 
 def _cells(suite: Suite, rows: Sequence[Row]) -> list[list[str]]:
-    results, faster = reported(suite, rows), {each.cell: str(each) for each in speedups(suite, rows)}
+    results = reported(suite, rows)
     extra = [column.replace("_", " ") for column in suite.columns]
-    table = [["cell", "learning rate", "tokens", "loss", *["speedup"] * bool(faster), *extra, "seeds"]]
+    table = [["cell", "learning rate", "tokens", "loss", *extra, "seeds"]]
     for cell in suite.cells:
         if own := [row for row in results if row["name"] == cell.name]:
             diverged = sum(bool(row.get("diverged")) for row in own)
             loss = f"diverged with {diverged} of {len(own)} seeds" if diverged else format_mean("val_b", own)
-            speedup = [faster.get(cell.name, "")] * bool(faster)
-            columns = [*speedup, *(format_mean(column, own) for column in suite.columns), str(len(own))]
+            columns = [*(format_mean(column, own) for column in suite.columns), str(len(own))]
             table.append([cell.name, f"{own[0]['inner_lr']:g}", format_mean("tokens", own), loss, *columns])
     return table
 

@@ -19,12 +19,8 @@ MEDIUM = TaskSettings(layers=2, width=64, sequence_length=64, batch_sequences=4,
 NESTEROV: Mapping[str, Any] = {"outer_lr": 0.7, "outer_momentum": 0.9, **NOT_FLATTENED}
 """The outer step of DiLoCo (arXiv 2311.08105)."""
 BF16: Mapping[str, Any] = {"codec_up": "bf16", "codec_down": "bf16"}
-TUNED_NESTEROV: Mapping[str, Any] = {"outer_lr": 1.0, "outer_momentum": 0.5, **BF16}
-"""The best of six pairs of outer rate (0.7 to 1.4) and momentum (0.3 to 0.9), on the tuning seed of `speedup`."""
 STARTUP_STEPS = 3
 """The steps of a virtual run that are in no cycle: two before the first round, and `OVERRUN_STEPS`."""
-H_24: Mapping[str, Any] = {"sync_every": 24}
-FAST_LINK: Mapping[str, Any] = {"sync_every": 3, "adopt": "rebase"}
 FAILING_CHIPS: Mapping[str, Any] = {"chips": 1_200_000}
 """The cluster of the paper's experiments, in which a chip fails every 26 s (arXiv 2604.21428, equation 4)."""
 
@@ -65,126 +61,13 @@ def _quick(name: str) -> Suite:
     )
 
 
-def _speedups(task: TaskSettings, counts: tuple[int, ...], steps: int) -> tuple[list[Cell], list[Cell]]:
-    """Return lone runs of up to as many tokens as the largest cluster trains on, and the runs of the clusters.
-
-    Decoupled is not tuned: it takes the lone learner's rate, as a user's script would.
-    """
-    alone = Cell(name="", method="lone", learners=1, task=replace(task, inner_lr=task.inner_lr / 2))
-    lengths = [steps * 2**n for n in range(max(counts).bit_length())]
-    cells = []
-    for count in counts:
-        ours = Cell(name=f"Decoupled, M={count}", method="decoupled", learners=count, steps=steps, task=task)
-        free = {"latency_seconds": 0.0}
-        cells += [replace(ours, name=f"data-parallel, M={count}", method="data-parallel", cluster=free)]
-        cells += [replace(ours, rate_from=f"one learner, {steps} steps")]
-    return [replace(alone, name=f"one learner, {length} steps", steps=length) for length in lengths], cells
-
-
-def _speedup(name: str) -> Suite:
-    lone, cells = _speedups(MEDIUM, (2, 4, 8), T)
-    ours = [cell for cell in cells if cell.method == "decoupled"]
-    fast = [
-        replace(cell, name=f"Decoupled with H=3 and rebase, M={cell.learners}", settings=FAST_LINK) for cell in ours
-    ]
-    parallel, four = (cell for cell in cells if cell.learners == 4)
-    diloco = replace(
-        _methods(MEDIUM, 4, T, cluster=parallel.cluster)["DiLoCo"].with_rate(0.006), settings=TUNED_NESTEROV
-    )
-    variants = (
-        replace(parallel, name="data-parallel Muon, M=4", task=replace(MEDIUM, inner_optimizer="muon")),
-        replace(diloco, name="DiLoCo with Nesterov momentum, M=4"),
-        replace(four, name="Decoupled with H=24, M=4", settings=H_24),
-        replace(four, name="Decoupled without flattening, M=4", settings=NOT_FLATTENED),
-    )
-    return Suite(
-        name=name,
-        asks="How much sooner do M learners reach a loss than one learner?",
-        cells=(*lone, *cells, *fast, *variants),
-        lone_curve=tuple(cell.name for cell in lone),
-        columns=("bytes_sent",),
-        seeds=5,
-        first_seed=3,  # the gains were chosen on the seeds before it
-        core_hours=0.8,
-    )
-
-
-def _larger_model(name: str) -> Suite:
-    task = TaskSettings(layers=4, width=256, sequence_length=64, batch_sequences=2, inner_lr=0.003)
-    lone, (parallel, ours) = _speedups(task, (4,), T // 2)
-    lone = [lone[0], *(replace(cell, tuning_steps=cell.steps // 2) for cell in lone[1:])]
-    plain = replace(ours, name="Decoupled without flattening, M=4", settings=NOT_FLATTENED)
-    return Suite(
-        name=name,
-        asks="Does the speedup of four learners hold for a model of 3.4 million parameters?",
-        cells=(*lone, parallel, ours, plain),
-        lone_curve=tuple(cell.name for cell in lone),
-        seeds=1,
-        core_hours=0.3,
-    )
-
-
-def _intervals(name: str) -> Suite:
-    """Few rounds and long intervals, at about the lone learner's rate."""
-    cells: list[Cell] = []
-    for sync_every, rounds, rate in ((24, 3, 0.012), (96, 10, 0.006), (384, 5, 0.006)):
-        label, settings = f"H={sync_every}, {rounds} rounds", {"sync_every": sync_every}
-        ours = _methods(replace(SMALL, inner_lr=rate), 4, sync_every * rounds + STARTUP_STEPS)["Decoupled"]
-        cells += [
-            replace(ours, name=label, settings=settings),
-            replace(ours, name=f"{label}, without flattening", settings={**settings, **NOT_FLATTENED}),
-        ]
-    return Suite(
-        name=name,
-        asks="Does flattening do harm if a run has few rounds or a long interval?",
-        cells=tuple(cells),
-        contrasts=tuple(Contrast(cell=a.name, against=b.name) for a, b in zip(cells[::2], cells[1::2], strict=True)),
-        tunes=False,
-        core_hours=0.2,
-    )
-
-
-def _momentum(name: str) -> Suite:
-    task = replace(SMALL, batch_sequences=2, inner_lr=0.003)
-    steps = 200 * 24 + STARTUP_STEPS
-    plain = Cell(name="no momentum", method="decoupled", learners=8, steps=steps, task=task, settings=H_24)
-    variants = (
-        replace(plain, name="momentum 0.3", settings={**H_24, "outer_momentum": 0.3}),
-        replace(plain, name="momentum 0.8, outer lr 0.4", settings={**H_24, "outer_momentum": 0.8, "outer_lr": 0.4}),
-    )
-    return Suite(
-        name=name,
-        asks="Does outer momentum add to flattening, with eight learners and 200 rounds?",
-        cells=(plain, *variants),
-        contrasts=tuple(Contrast(cell=cell.name, against=plain.name) for cell in variants),
-        seeds=1,
-        tunes=False,
-        core_hours=0.2,
-    )
-
-
-def _long_run(name: str) -> Suite:
-    task = replace(SMALL, batch_sequences=2, inner_lr=0.003)
-    ours = Cell(name="defaults", method="decoupled", steps=500 * 24 + STARTUP_STEPS, task=task, settings=H_24)
-    plain = replace(ours, name="without flattening", settings={**H_24, **NOT_FLATTENED})
-    return Suite(
-        name=name,
-        asks="Does flattening still pay off in a run of 500 rounds, with two learners?",
-        cells=(ours, plain),
-        contrasts=(Contrast(cell=ours.name, against=plain.name),),
-        seeds=1,
-        tunes=False,
-        core_hours=0.1,
-    )
-
-
 def _defaults(name: str) -> Suite:
     """Change one setting or preset at a time, at the rate that is best for a lone learner."""
     base = replace(_methods(SMALL, 4, T)["Decoupled"].with_rate(0.012), name="defaults")
     settings: dict[str, Mapping[str, Any]] = {
         "without flattening": NOT_FLATTENED,
         "Nesterov instead of flattening": NESTEROV,
-        "H=24": H_24,
+        "H=24": {"sync_every": 24},
         "shortest": {"sync_every": SHORTEST},
         "f32": {"codec_up": "f32", "codec_down": "f32"},
         "overwrite": {"adopt": "overwrite"},
@@ -270,58 +153,6 @@ def _moments(name: str) -> Suite:
         first_seed=100,
         tunes=False,
         core_hours=0.1,
-    )
-
-
-def _syncer_outage(name: str) -> Suite:
-    """Equal wall time, and so equal tokens. The kill is halfway between two checkpoints."""
-    task = replace(SMALL, inner_lr=0.012, sequence_length=32)
-    short = {"sync_every": 8, "fragments": 4, "checkpoint_every": 32}
-    plain = Cell(name="undisturbed", method="decoupled", steps=160, task=task, settings=short, equal_time=True)
-    momentum = replace(plain, name="undisturbed, momentum 0.9", settings={**short, **NESTEROV})
-    pairs = []
-    for base, cycles in ((plain, 0), (plain, 2), (plain, 10), (momentum, 0)):
-        cluster = {"kill_seconds": 50.5, "outage_seconds": float(cycles * short["sync_every"])}
-        pairs.append((replace(base, name=base.name.replace("undisturbed", f"away {cycles} H"), cluster=cluster), base))
-    return Suite(
-        name=name,
-        asks="What does it cost if the syncer is killed, and returns at once or after 2 H or 10 H steps?",
-        cells=(plain, momentum, *(cell for cell, _ in pairs)),
-        contrasts=tuple(Contrast(cell=cell.name, against=base.name, within=0.003) for cell, base in pairs),
-        first_seed=0,
-        tunes=False,
-        columns=("useful_share",),
-        core_hours=0.05,
-    )
-
-
-def _wall_time(name: str) -> Suite:
-    """Four learners and the same wall time for all methods. A step takes 5.5 s, as in the failure model."""
-    step = {"step_seconds": 5.5}
-    clusters: dict[str, dict[str, Any]] = {
-        # As for 1 B parameters on 360 Mbit/s: one bf16 copy of the model takes eight steps.
-        "slow link": step | {"megabit": 43_200 * 16 / (8 * 5.5) / 1e6, "latency_seconds": 0.05},
-        "mixed speeds": step | {"slowest": 3.0},
-        "failures": {**step, **FAILING_CHIPS},
-    }
-    cells, contrasts = [], []
-    for setting, cluster in clusters.items():
-        methods = _methods(SMALL, 4, T, cluster=cluster, equal_time=True, has_curve=True)
-        *baselines, ours = (replace(cell, name=f"{setting}: {method}") for method, cell in methods.items())
-        if "megabit" in cluster:  # separates the gain of the codec from that of the overlap
-            int4 = {"codec_up": "int4", "codec_down": "int4"}
-            baselines.append(replace(methods["DiLoCo"], name=f"{setting}: DiLoCo with int4", settings=int4))
-        ours = replace(ours, rate_from=baselines[0].name)
-        cells += [*baselines, ours]
-        contrasts += [Contrast(cell=ours.name, against=cell.name, equal="neither") for cell in baselines]
-    return Suite(
-        name=name,
-        asks="Which method gets the best model from four machines in the same time?",
-        cells=tuple(cells),
-        contrasts=tuple(contrasts),
-        seeds=5,
-        columns=("virtual_seconds", "bytes_sent"),
-        core_hours=0.2,
     )
 
 
@@ -428,15 +259,9 @@ def _paper_preset(name: str) -> Suite:
 
 SUITES: dict[str, Callable[[str], Suite]] = {
     "quick": _quick,
-    "speedup": _speedup,
-    "larger-model": _larger_model,
     "paper-preset": _paper_preset,
-    "wall-time": _wall_time,
     "defaults": _defaults,
     "unequal": _unequal,
-    "long-run": _long_run,
-    "momentum": _momentum,
-    "intervals": _intervals,
     "eight-learners": _eight_learners,
     "failures": _failures,
     "grace-window": _grace_window,
@@ -444,10 +269,6 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "mixture-of-experts": workloads.mixture_of_experts,
     "image-captioning": workloads.image_captioning,
     "post-training": workloads.post_training,
-    "pretrained": workloads.pretrained,
-    "full-fine-tuning": workloads.full_fine_tuning,
-    "resnet": workloads.resnet,
     "wan": _wan,
     "moments": _moments,
-    "syncer-outage": _syncer_outage,
 }

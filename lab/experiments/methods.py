@@ -10,14 +10,14 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Literal, get_args
 
 import torch
-from decoupled_diloco.common.config import MODEL_SETTINGS, USUAL_SYNC_EVERY, RunSettings, Settings, TaskSettings
+from decoupled_diloco.common.config import USUAL_SYNC_EVERY, RunSettings, Settings, TaskSettings
 from decoupled_diloco.common.errors import Diverged, SettingError
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.learner.model.local_model import LocalModel
@@ -57,13 +57,10 @@ TOKEN_TOLERANCE, RETRAINING_TOLERANCE = 0.002, 0.015
 """Relative tolerance of equal tokens in the search for a length, and in the run that is then trained."""
 MAX_STRETCH = 32
 """Maximum factor by which a run is lengthened."""
-CURVE_POINTS = 12
 
 
 _HASHED_IF_SET = (
     "outer_optimizer",
-    "task",
-    "inner_optimizer",
     "merge_ns",
     "max_lead",
     "weighting",
@@ -77,14 +74,21 @@ _HASHED_IF_SET = (
     "storage_seconds",
     "kill_seconds",
     "outage_seconds",
-    *MODEL_SETTINGS,
 )
 """Settings whose defaults are not part of a cell's identity, so that adding one does not invalidate docs/results/."""
+_ALWAYS_HASHED_OF_TASK = ("layers", "width", "sequence_length", "batch_sequences", "inner_lr")
+"""For the same reason, any other setting of a task counts only if it differs from its default."""
 
 
 def _hashed(settings: Settings) -> dict[str, Any]:
     rows = settings.to_map().items()
     return {name: value for name, value in rows if name not in _HASHED_IF_SET or value != getattr(type(settings), name)}
+
+
+def _hashed_task(task: TaskSettings) -> dict[str, Any]:
+    defaults = TaskSettings().to_map()
+    rows = task.to_map().items()
+    return {name: value for name, value in rows if name in _ALWAYS_HASHED_OF_TASK or value != defaults[name]}
 
 
 class Workload(Task):
@@ -120,12 +124,8 @@ class Cell:
     """Lengthen the run until it merges as many tokens as `steps` would without failures."""
     equal_time: bool = False
     """Fit the run, with all its waits, into the time that the fastest learner needs for `steps` steps."""
-    has_curve: bool = False
-    """Also record the held-out loss of the global model over time."""
     rate_from: str = ""
     """Name of the cell whose tuned learning rate this cell uses. Without it, the cell is tuned itself."""
-    tuning_steps: int = 0
-    """Length of the runs that tune the learning rate. 0 = `steps`."""
     workload: type[Workload] | None = None
     """What to train, in place of the task that `task` names."""
 
@@ -141,16 +141,12 @@ class Cell:
     @property
     def identity(self) -> str:
         """Hash of everything that determines this cell's result, defaults included: 16 hex digits."""
-        own = {
-            f.name: getattr(self, f.name)
-            for f in fields(self)
-            if f.name not in ("rate_from", "tuning_steps", "workload")
-        }
-        own |= {"tuning_steps": self.tuning_steps} if self.tuning_steps else {}
+        own = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("rate_from", "workload")}
+        own |= {"has_curve": False}  # part of every identity in docs/results/
         own |= {"workload": self.workload.__name__} if self.workload else {}
         made = {
             "settings": _hashed(self.run_settings(0)) if self.method in ("synchronous", "decoupled") else {},
-            "task": _hashed(self.task),
+            "task": _hashed_task(self.task),
             "variant": {name: value for name, value in vars(self.variant).items() if value},
             "cluster": _hashed(self.cluster_plan()),
             "failures": vars(FailureModel(**self.failures)),
@@ -209,16 +205,13 @@ def train(cell: Cell, seed: int, data: Path | None = None, *, compiled: bool = F
     task = cell.make_task(data)
     if compiled:
         task = _compiled(type(task))(task.settings, task.path)
-    curve = _Curve(cell, seed, task)
-    trial = kinds[cell.method](cell, seed, task, task.model(seed), curve)
+    trial = kinds[cell.method](cell, seed, task, task.model(seed))
     a, b = task.evaluate(trial.model, "A", "full", seed), task.evaluate(trial.model, "B", "full", seed)
     if not math.isfinite(a + b):
         raise Diverged(f"{cell.name}, seed {seed}: the model's loss is not finite; lower the inner learning rate")
     metrics = dict(trial.metrics)
     if isinstance(task, Workload):
         metrics |= {name: round(value, 6) for name, value in task.metrics(trial.model, seed).items()}
-    if cell.has_curve:
-        metrics["curve"] = [*curve.points, (metrics["virtual_seconds"], round(b, 4))]
     return Result(round(a, 6), round(b, 6), trial.tokens, int(metrics.get("tokens_merged", trial.tokens)), metrics)
 
 
@@ -232,27 +225,6 @@ def _compiled(kind: type[Task]) -> type[Task]:
         return (fast if is_usual else kind.loss)(task, model, batch)
 
     return type(kind.__name__, (kind,), {"loss": loss})
-
-
-class _Curve:
-    """Held-out loss on part B at evenly spaced times."""
-
-    def __init__(self, cell: Cell, seed: int, task: Task) -> None:
-        self.points: list[tuple[float, float]] = []
-        self._seed, self._task = seed, task
-        seconds = cell.steps * cell.cluster_plan().step(FailureModel(**cell.failures).step_seconds)
-        self._due = [seconds * n / CURVE_POINTS for n in range(1, CURVE_POINTS)] if cell.has_curve else []
-
-    def restart(self) -> None:
-        self._due[:0] = [seconds for seconds, _ in self.points]
-        self.points.clear()
-
-    def advance(self, now: float, model: Callable[[], nn.Module]) -> None:
-        """Evaluate `model()`, which has been the global model since the last call, if a time has come due."""
-        while self._due and self._due[0] < now:
-            current = model()
-            self.points.append((self._due.pop(0), round(self._task.evaluate(current, "B", "full", self._seed), 4)))
-            current.train()
 
 
 def streams(task: Task, seed: int, learners: int) -> list[Iterator[Batch]]:
@@ -276,20 +248,19 @@ def _timeline(cell: Cell, seed: int, model: nn.Module) -> Timeline:
     return Timeline(plan, failures, seed, parameters, cell.steps, equal_time=cell.equal_time)
 
 
-def _data_parallel(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+def _data_parallel(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
     """Train on the batches of all learners that are present, at every step."""
-    return _one_model(_timeline(cell, seed, model).data_parallel(), seed, task, model, curve)
+    return _one_model(_timeline(cell, seed, model).data_parallel(), seed, task, model)
 
 
-def _lone(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
-    return _one_model(_timeline(cell, seed, model).lone(), seed, task, model, curve)
+def _lone(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
+    return _one_model(_timeline(cell, seed, model).lone(), seed, task, model)
 
 
-def _one_model(steps: Sequence[Step], seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+def _one_model(steps: Sequence[Step], seed: int, task: Task, model: nn.Module) -> _Trial:
     optimizers, tokens = task.optimizers(model), 0
     data = [(stream, PartialBatches()) for stream in streams(task, seed, len(steps[-1].shares))]
     for number, step in enumerate(steps):
-        curve.advance(step.end, lambda: model)
         drawn = [rows.take(next(stream), share) for (stream, rows), share in zip(data, step.shares, strict=False)]
         batch = tuple(torch.cat(parts) for parts in zip(*drawn, strict=True))
         task.inner_step(model, optimizers, batch, fraction=number / len(steps), local_step=number)
@@ -301,7 +272,7 @@ def _costs(steps: Sequence[Step]) -> dict[str, float]:
     return {"virtual_seconds": round(steps[-1].end, 3), "bytes_sent": round(sum(step.bytes_sent for step in steps))}
 
 
-def _synchronous(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+def _synchronous(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
     """All learners take H steps, merge their whole models, and continue from the result. Nothing overlaps."""
     settings = replace(cell.run_settings(seed), fragments=1, overlap=1)
     state = version_zero(settings, task, cell.variant.merge, model)
@@ -312,7 +283,6 @@ def _synchronous(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Cu
     data = [(stream, PartialBatches()) for stream in streams(task, seed, cell.learners)]
     steps, tokens = _timeline(cell, seed, model).diloco(settings.sync_every, settings.codec_up), 0
     for number, step in enumerate(steps):
-        curve.advance(step.end, lambda: model)
         for each, own, (stream, rows), share in zip(models, optimizers, data, step.shares, strict=True):
             batch = rows.take(next(stream), share)
             task.inner_step(each, own, batch, fraction=number / len(steps), local_step=number)
@@ -330,40 +300,34 @@ def _delta(public: Tensor, theta: Tensor, settings: RunSettings) -> Tensor:
     return codec.decode_delta(public, codec.encode_delta(public, theta).numpy().data)
 
 
-def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
     """Run the production syncer and learners in a virtual cluster."""
     plan, failures, settings = cell.cluster_plan(), FailureModel(**cell.failures), cell.run_settings(seed)
     settings = replace(settings, steps=max(1, settings.steps - OVERRUN_STEPS))
     if cell.equal_tokens:
         steps, wanted = _steps_for_equal_tokens(plan, failures, settings, task)
-        trial = _virtual_run(cell, replace(settings, steps=steps), task, model, curve)
+        trial = _virtual_run(cell, replace(settings, steps=steps), task, model)
         if math.isclose(trial.metrics["tokens_merged"], wanted, rel_tol=RETRAINING_TOLERANCE):
             return trial
         # Under failures, the same number of global steps can take a few more inner steps in a cost-only run.
         settings = replace(settings, steps=round(steps * wanted / trial.metrics["tokens_merged"]))
         task = type(task)(task.settings, task.path)  # a workload may remember which data it has handed out
         model = task.model(seed)
-        curve.restart()
     elif cell.equal_time:
         cut = version_zero(settings, task).plan
         counted = replace(settings, seed=seed if plan.chips or plan.absent else 0, fragments=cut.P)
         settings = replace(settings, steps=_steps_for_equal_time(plan, failures, counted, cut.parameters, cell.steps))
-    return _virtual_run(cell, settings, task, model, curve)
+    return _virtual_run(cell, settings, task, model)
 
 
-def _virtual_run(cell: Cell, settings: RunSettings, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+def _virtual_run(cell: Cell, settings: RunSettings, task: Task, model: nn.Module) -> _Trial:
     plan, failures = cell.cluster_plan(), FailureModel(**cell.failures)
     state = version_zero(settings, task, cell.variant.merge, model)
     trainee_of: TraineeOf = partial(TaskTrainee, task=task)
     if cell.variant.moments != "fresh":
         trainee_of = partial(ReturningTrainee, task=task, moments=cell.variant.moments, latest={})
     store = FragmentStore(state, TERM)
-
-    def global_model() -> nn.Module:
-        LocalModel(model, state.plan).load_public(store.model.public)
-        return model
-
-    run = VirtualRun(store, trainee_of, (), on_time=partial(curve.advance, model=global_model))
+    run = VirtualRun(store, trainee_of, ())
     outcome = in_cluster(run, plan, failures).run()
     names = ("uptime", "merge_participation", "useful_share", "tokens_merged", "merges", "cycles", "sync_every")
     metrics = {name: getattr(outcome.metrics, name) for name in names} | {
@@ -372,7 +336,8 @@ def _virtual_run(cell: Cell, settings: RunSettings, task: Task, model: nn.Module
         "virtual_seconds": round(outcome.virtual_seconds, 3),
         "bytes_sent": (outcome.metrics.bytes_up or 0) + (outcome.metrics.bytes_down or 0),
     }
-    return _Trial(global_model(), outcome.metrics.tokens_reported or 0, metrics)
+    LocalModel(model, state.plan).load_public(store.model.public)
+    return _Trial(model, outcome.metrics.tokens_reported or 0, metrics)
 
 
 @cache

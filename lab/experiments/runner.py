@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -147,17 +146,6 @@ def _is_valid(row: Row, columns: Sequence[str]) -> bool:
         and all(row[name] > 0 for name in positive)
         and type(row.get("diverged", False)) is bool
         and all(type(row[name]) in (int, float) for name in columns if name in row)
-        and ("curve" not in row or (not row.get("diverged") and _is_curve(row["curve"])))
-    )
-
-
-def _is_curve(points: object) -> bool:
-    """Whether `points` is a non-empty list of [seconds, loss]."""
-    return (
-        isinstance(points, list)
-        and bool(points)
-        and all(isinstance(point, list) and len(point) == 2 for point in points)
-        and all(type(value) in (int, float) for point in points for value in point)
     )
 
 
@@ -281,8 +269,6 @@ def _init_worker(parent: int) -> None:
 def train_one(cell: Cell, seed: int, data: Path | None, *, compiled: bool) -> Row:
     cpu = time.process_time()
     row: Row = {"cell": cell.identity, "name": cell.name, "seed": seed, "inner_lr": cell.task.inner_lr}
-    if seed == TUNING_SEED and cell.tuning_steps:
-        cell = replace(cell, steps=cell.tuning_steps)
     try:
         result = vars(train(cell, seed, data, compiled=compiled)).copy()
         row |= result.pop("metrics") | result

@@ -48,15 +48,13 @@ class Suite:
     """Search each cell's inner learning rate (tuning.py), starting from the rate in its task."""
     columns: tuple[str, ...] = ()
     """Metrics to show in the table."""
-    lone_curve: tuple[str, ...] = ()
-    """Cells of a lone learner, from the shortest run to the longest. The other cells' speedups are read from them."""
     core_hours: float = 0.0
     """Approximate CPU time, including the tuning."""
 
     def __post_init__(self) -> None:
         names = {cell.name for cell in self.cells}
         tuned = {cell.name for cell in self.cells if not cell.rate_from}
-        used = {name for c in self.contrasts for name in (c.cell, c.against, c.alone) if name} | {*self.lone_curve}
+        used = {name for c in self.contrasts for name in (c.cell, c.against, c.alone) if name}
         if len(names) < len(self.cells) or used - names or {cell.rate_from for cell in self.cells} - tuned - {""}:
             raise ValueError(f"suite {self.name} names a cell twice, or refers to a missing cell")
 

@@ -1,5 +1,6 @@
-"""Workloads and their suites: a single pass over the text, a mixture of experts, image captioning, post-training,
-fine-tuning a pretrained model, and a ResNet. The first four extend the built-in transformer.
+"""Workloads and their suites: a single pass over the text, a mixture of experts, image captioning and post-training.
+
+These extend the built-in transformer. The ResNet belongs to the `resnet` jobs of jobs.py.
 """
 
 from __future__ import annotations
@@ -19,16 +20,17 @@ from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import MissingLibrary, SettingError
 from decoupled_diloco.common.numerics import generator
 from decoupled_diloco.common.run.folder import Part
-from decoupled_diloco.recipes.huggingface_task import HuggingFaceTask
-from decoupled_diloco.recipes.sequences import IGNORED
 from decoupled_diloco.recipes.task import Batch, DataSet, Size
-from decoupled_diloco.recipes.text_task import Bytes, Corpus, TextTask, load_corpus
+from decoupled_diloco.recipes.text_task import Bytes, TextTask
 from decoupled_diloco.recipes.transformer import Transformer
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, silu
 
 from .methods import Cell, Workload
-from .suite_types import NOT_FLATTENED, Contrast, Suite
+from .suite_types import Contrast, Suite
+
+IGNORED = -100
+"""The target of a position that has no loss, and the default `ignore_index` of `cross_entropy`."""
 
 
 # --- pretraining ------------------------------------------------------------------------------------------------------
@@ -307,36 +309,6 @@ class PostTraining(TextTask, Workload):
         }
 
 
-# --- a pretrained model -----------------------------------------------------------------------------------------------
-WINDOW_BYTES_PER_TOKEN = 64
-"""Text that is read for a sequence, per token. A line of dashes is a single token."""
-
-
-class PretrainedModel(HuggingFaceTask, Workload):
-    """The task of --model, on random windows of the text task's corpus, which has two held-out parts."""
-
-    @cached_property
-    def data(self) -> Corpus:
-        return load_corpus(self.path, WINDOW_BYTES_PER_TOKEN * (self.settings.sequence_length + 1))
-
-    def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
-        random = generator("train", seed, name, incarnation)
-        while True:
-            yield self._windows(self.data.train, random, self.settings.batch_sequences)
-
-    def held_out(self, part: Part, examples: int, seed: int) -> Batch:
-        return self._windows(self.data.held_out[part], generator("validation", seed, part), examples)
-
-    def _windows(self, text: Bytes, random: np.random.Generator, count: int) -> Batch:
-        length = self.settings.sequence_length + 1
-        size = WINDOW_BYTES_PER_TOKEN * length
-        windows = (text[start : start + size].tobytes() for start in random.integers(len(text) - size, size=count))
-        # GPT-2 has a token for each space of an indentation, which would fill most of a short sequence.
-        texts = [re.sub(" +", " ", window.decode(errors="ignore")) for window in windows]
-        tokens = self.tokenizer(texts, truncation=True, max_length=length, return_tensors="pt")["input_ids"]
-        return tokens[:, :-1], tokens[:, 1:], torch.ones_like(tokens[:, 1:])
-
-
 # --- suites -----------------------------------------------------------------------------------------------------------
 LEARNERS, STEPS = 4, 300
 FAILURES: Mapping[str, Any] = {"absent": 0.2, "absence_seconds": 30.0}
@@ -381,64 +353,3 @@ def image_captioning(name: str) -> Suite:
 def post_training(name: str) -> Suite:
     asks = "Do weights pretrained by each method reach the same loss after the same fine-tuning?"
     return _with_and_without_failures(name, asks, PostTraining, TEXT, ("pretraining_loss", "untuned_loss"))
-
-
-def pretrained(name: str) -> Suite:
-    """LoRA, tiny batches and shortened tuning runs make this affordable on a CPU."""
-    task = TaskSettings(
-        model="distilbert/distilgpt2", lora=8, sequence_length=20, batch_sequences=2, eval_sequences=96, inner_lr=0.008
-    )
-    steps, base = 150, Cell(name="", method="lone", learners=1, task=task, workload=PretrainedModel)
-    lengths = (steps, 2 * steps, 4 * steps)
-    lone = [replace(base, name=f"one learner, {n} steps", steps=n, tuning_steps=n // 3) for n in lengths]
-    ours = replace(base, name="Decoupled", method="decoupled", learners=LEARNERS, steps=steps, tuning_steps=steps // 3)
-    ours = ours.with_rate(2 * task.inner_lr)
-    parallel = replace(ours, name="data-parallel", method="data-parallel", cluster={"latency_seconds": 0.0})
-    ours = replace(ours, rate_from=lone[0].name)
-    return Suite(
-        name=name,
-        asks="How much sooner do four learners fine-tune distilgpt2 with LoRA than one learner does?",
-        cells=(*lone, parallel, ours),
-        contrasts=(
-            Contrast(cell=ours.name, against=lone[0].name, equal="neither"),
-            Contrast(cell=ours.name, against=parallel.name),
-        ),
-        seeds=1,
-        lone_curve=tuple(cell.name for cell in lone),
-        columns=("bytes_sent",),
-        core_hours=0.3,
-    )
-
-
-def _with_and_without_flattening(name: str, asks: str, alone: Cell, *, seeds: int, core_hours: float) -> Suite:
-    ours = replace(alone, name="Decoupled", method="decoupled", learners=LEARNERS, rate_from=alone.name)
-    plain = replace(ours, name="Decoupled without flattening", settings=NOT_FLATTENED)
-    return Suite(
-        name=name,
-        asks=asks,
-        cells=(alone, ours, plain),
-        contrasts=(
-            Contrast(cell=ours.name, against=alone.name, equal="neither"),
-            Contrast(cell=ours.name, against=plain.name),
-        ),
-        seeds=seeds,
-        core_hours=core_hours,
-    )
-
-
-def resnet(name: str) -> Suite:
-    task = TaskSettings(sequence_length=8, batch_sequences=16, inner_lr=0.1)
-    alone = Cell(name="one learner", method="lone", learners=1, steps=STEPS, task=task, workload=ImageClassification)
-    asks = "Does flattening also help convolutions that are trained by SGD?"
-    return _with_and_without_flattening(name, asks, alone, seeds=3, core_hours=0.05)
-
-
-def full_fine_tuning(name: str) -> Suite:
-    task = TaskSettings(
-        model="distilbert/distilgpt2", sequence_length=20, batch_sequences=2, eval_sequences=384, inner_lr=2e-4
-    )
-    alone = Cell(
-        name="one learner", method="lone", learners=1, steps=120, tuning_steps=40, task=task, workload=PretrainedModel
-    )
-    asks = "Does flattening help if all weights of distilgpt2 are fine-tuned?"
-    return _with_and_without_flattening(name, asks, alone, seeds=1, core_hours=0.4)

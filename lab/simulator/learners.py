@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from decoupled_diloco.common.config import LearnerConfig
 from decoupled_diloco.common.numerics import generator
@@ -17,7 +17,7 @@ from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.identity import Identity, Script
 from decoupled_diloco.learner.state.mailbox import Joined, Mailbox
-from decoupled_diloco.recipes.task import Batch, BatchStream, Task
+from decoupled_diloco.recipes.task import Batch, Task
 
 from .failures import Stretch
 from .learner_lifetimes import StepStream, VirtualMember
@@ -86,11 +86,6 @@ class TaskTrainee:
         self._partial = PartialBatches()
         self._step: tuple[int, float] = 0, 0.0
         """Tokens and loss of the current inner step."""
-
-    def restore(self, state: dict[str, Any]) -> None:
-        """Continue from the state that a built-in learner saved."""
-        self.session.load_state_dict(state["session"])
-        self._batches = BatchStream.resume(self.task, self.session.adapter.settings.seed, state["batches"])
 
     def begin_step(self, share: float) -> None:
         self._train(self._partial.take(next(self._batches), share))

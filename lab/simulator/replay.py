@@ -18,7 +18,7 @@ import torch
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import Malformed, MergeFailed, SettingError, TapeError
 from decoupled_diloco.common.net.messages import MAX_CALLS, Call, Delta, Who
-from decoupled_diloco.common.run.tape import BROKEN, STATE_SUFFIX, Row, RunTape, TapeFile
+from decoupled_diloco.common.run.tape import BROKEN, Row, RunTape, TapeFile
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragments import Plan
 from decoupled_diloco.learner.protocol.outbox import encode_answer
@@ -26,8 +26,6 @@ from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Arrival, Boundary, Joined, Mailbox, PublicFragment
 from decoupled_diloco.learner.state.timing import Progress
 from decoupled_diloco.recipes.catalogue import make_task
-from decoupled_diloco.recipes.options import NO_OPTIONS, LocalOptions
-from decoupled_diloco.recipes.state_file import read_state
 from decoupled_diloco.recipes.task import Task
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.protocol.weighting import Weighting
@@ -92,15 +90,10 @@ class ReplayResult:
     """Whether the tape includes the run's end."""
 
 
-def replay(
-    tape: RunTape,
-    data: Path | None,
-    on_progress: Callable[[int], None] = lambda _: None,
-    local: LocalOptions = NO_OPTIONS,
-) -> ReplayResult:
+def replay(tape: RunTape, data: Path | None, on_progress: Callable[[int], None] = lambda _: None) -> ReplayResult:
     """Replay every decision and all training. Raises TapeError, with the line number, at the first difference."""
     try:
-        return _Replay(tape, data, on_progress, local).run()
+        return _Replay(tape, data, on_progress).run()
     except BROKEN as error:
         raise TapeError(f"{tape.syncer.path}: the tape cannot be replayed ({error!r})") from error
 
@@ -118,14 +111,12 @@ def replay_decisions(tape: RunTape) -> ReplayResult:
 class _Replay:
     """Replay of the global model, merge by merge."""
 
-    def __init__(
-        self, tape: RunTape, data: Path | None, on_progress: Callable[[int], None], local: LocalOptions
-    ) -> None:
+    def __init__(self, tape: RunTape, data: Path | None, on_progress: Callable[[int], None]) -> None:
         self._tape, self._on_progress = tape, on_progress
         self._replayed = ReplayedRounds(tape.syncer)
         if self._replayed.settings.epochs:
             raise SettingError(f"{tape.syncer.path} does not record the rows of a run in epochs; use --decisions")
-        settings, task = self._replayed.settings, make_task(_task(tape.syncer), data, local)
+        settings, task = self._replayed.settings, make_task(_task(tape.syncer), data)
         if tape.syncer["data_hash"] not in ("", task.data.sha256):
             raise SettingError(
                 f"{tape.syncer.path} was recorded with a different corpus than {task.data.source}; pass the "
@@ -306,8 +297,6 @@ class _ReplayedLearner:
         first = file.rows[0].get("adopted", ()) if file.rows and file.rows[0].get("steps") == 0 else ()
         self._mailbox.deliver([Arrival(p, context.term, self._version(2, p, v)) for p, _, v, _ in first])
         self._me, self._trainee = me, TaskTrainee(DetachedLink(me, self._mailbox), joined, context.task)
-        if (state := file.path.with_suffix(STATE_SUFFIX)).exists():
-            self._trainee.restore(read_state(state))
 
     @property
     def local_steps(self) -> int:

@@ -25,7 +25,6 @@ from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.state.mailbox import Joined
 from decoupled_diloco.recipes.catalogue import make_task
-from decoupled_diloco.recipes.options import NO_OPTIONS, LocalOptions
 from decoupled_diloco.recipes.task import Task
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
@@ -95,8 +94,6 @@ class VirtualRun:
     """Virtual time after which an unfinished run fails."""
     on_progress: Callable[[int], None] = lambda _: None
     """Called with the global step at each heartbeat."""
-    on_time: Callable[[float], None] = lambda _: None
-    """Called with the virtual time at each heartbeat."""
     heartbeat_seconds: float = HEARTBEAT_SECONDS
     poll_seconds: float = POLL_SECONDS
     merge_seconds: float = LEAST_MERGE_SECONDS
@@ -182,7 +179,6 @@ class VirtualRun:
         if self._outcome is not None:
             return
         self.on_progress(t)
-        self.on_time(now)
         steps, limited = self.store.model.settings.steps, math.isfinite(self.horizon_seconds)
         if not self._population.expected:
             within = f" within {self.horizon_seconds:,.0f} virtual seconds" if limited else ""
@@ -201,7 +197,6 @@ def run(
     failures: FailureModel,
     *,
     data: Path | None = None,
-    local: LocalOptions = NO_OPTIONS,
     tape: Path | None = None,
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> dict[str, Any]:
@@ -211,7 +206,7 @@ def run(
     if plan.cost_only:
         counted = counting_run(settings, int(plan.params), task_settings.tokens_per_step, tape=tape)
         return _metrics(in_cluster(counted, plan, failures, on_progress=on_progress).run()) | {"model_hash": ""}
-    task = make_task(task_settings, data, local)
+    task = make_task(task_settings, data)
     model = task.model(settings.seed)
     task.optimizers(model)  # fails before a tape is started
     trained = training_run(settings, task, tape=tape)

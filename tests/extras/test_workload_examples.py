@@ -1,11 +1,10 @@
-"""The examples of a mixture of experts, post-training and image captioning, and the suites that need an extra."""
+"""The examples of a mixture of experts, post-training and image captioning, and the suite that needs an extra."""
 
 from __future__ import annotations
 
 import re
 import shlex
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -55,11 +54,3 @@ def test_the_captions_depend_on_the_images(tmp_path: Path) -> None:
 def test_the_captioning_suite_learns_from_the_images() -> None:
     result = train(suite("image-captioning").cells[0], 1)
     assert result.metrics["shuffled_loss"] > 1.5 * result.val_b
-
-
-@pytest.mark.filterwarnings("default")
-def test_the_pretrained_suite_tunes_and_reports_on_different_text() -> None:
-    cell = next(cell for cell in suite("pretrained").cells if cell.method == "decoupled")
-    result = train(replace(cell, learners=2, steps=5, task=replace(cell.task, eval_sequences=4)), 1)
-    assert result.tokens_merged > 0
-    assert result.val_a != result.val_b

@@ -48,7 +48,7 @@ def main() -> None:
 
         def start_learner(name: str) -> None:
             address = f"tcp://127.0.0.1:{ports[name]}"
-            run.start_diloco(name, "learner", "--broker", address, "--name", name, "--threads", 1, "--no-save-state")
+            run.start_diloco(name, "learner", "--broker", address, "--name", name, "--threads", 1)
 
         for name, machine in LINKS.items():
             threading.Thread(target=asyncio.run, args=(shaped_link(ports[name], broker, machine),), daemon=True).start()

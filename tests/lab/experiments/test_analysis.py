@@ -8,7 +8,7 @@ from statistics import mean
 
 import pytest
 from comparison_cells import OURS, PAIR, THEIRS, row
-from diloco_lab.experiments.analysis import differences, interval, markdown, speedups, time_to_loss
+from diloco_lab.experiments.analysis import differences, interval, markdown, time_to_loss
 from diloco_lab.experiments.suite_types import Contrast
 from facts import assert_mentions
 
@@ -56,19 +56,6 @@ def test_time_to_a_loss_is_interpolated_in_its_logarithm(loss: float, seconds: f
 
 def test_a_lone_learner_that_stops_improving_defines_no_speedup() -> None:
     assert math.isnan(time_to_loss([(100, 3.0), (400, 2.0), (1600, 2.0)], 1.9))
-
-
-def test_speedup_is_paired_by_seed_and_uses_the_cell_s_own_time() -> None:
-    short, long = (replace(THEIRS, name=f"lone {steps}", method="lone", steps=steps) for steps in (24, 96))
-    suite = replace(PAIR, cells=(short, long, OURS), contrasts=(), lone_curve=(short.name, long.name))
-    rows = [row(cell, seed, loss + seed) for cell, loss in ((short, 3.0), (long, 2.0)) for seed in range(3)]
-    rows += [row(OURS, 0, 2.5), row(OURS, 1, 3.0) | {"virtual_seconds": 48.0}]
-    (found,) = speedups(suite, rows)
-    assert found.mean == pytest.approx(2.0)
-    assert (found.seeds, found.extrapolated) == (2, False)
-    (found,) = speedups(suite, [*rows, row(OURS, 2, 3.5)])
-    assert found.extrapolated
-    assert str(found).endswith(", extrapolated")
 
 
 def test_a_diverged_seed_is_reported_and_not_averaged_away() -> None:

@@ -145,21 +145,12 @@ def test_a_file_that_is_no_text_is_one_message(tmp_path: Path) -> None:
         ("virtual_seconds", 0),
         ("bytes_sent", "many"),
         ("diverged", "false"),
-        ("curve", None),
-        ("curve", []),
-        ("curve", [[60]]),
-        ("curve", [[60, "2.0"]]),
     ],
 )
 def test_a_row_that_no_comparison_wrote_is_named(tmp_path: Path, column: str, value: object) -> None:
     (tmp_path / "pair.jsonl").write_text(json.dumps(row(OURS, 0, 2.0) | {column: value}) + "\n")
     with raises_with(SettingError, "pair.jsonl", "line 1"):
         ResultsFile(tmp_path, replace(PAIR, columns=("bytes_sent",)), "text")
-
-
-def test_a_stored_curve_is_read_back(tmp_path: Path) -> None:
-    ResultsFile(tmp_path, PAIR, "text").add(row(OURS, 0, 2.0) | {"curve": [(60, 3.0), (120.5, 2.0)]})
-    assert ResultsFile(tmp_path, PAIR, "text").rows[0]["curve"] == [[60, 3.0], [120.5, 2.0]]
 
 
 def test_compiling_without_a_compiler_is_one_error_before_any_training(tmp_path: Path) -> None:
@@ -212,24 +203,10 @@ def test_how_much_of_a_suite_is_missing_is_above_its_table() -> None:
     assert "3 seeds; " in markdown(replace(PAIR, cells=(OURS,), contrasts=(), seeds=3), some)
 
 
-def test_speedups_and_curves_are_plotted(tmp_path: Path) -> None:
-    lone = [replace(THEIRS, name=f"lone {steps}", method="lone", steps=steps) for steps in (24, 96)]
-    ours = [replace(OURS, name=f"ours, M={count}", learners=count) for count in (2, 4)]
-    faster = replace(PAIR, cells=(*lone, *ours), contrasts=(), lone_curve=("lone 24", "lone 96"))
-    results = ResultsFile(tmp_path, faster, "text")
-    results.rows += [row(cell, 0, loss) for cell, loss in zip(faster.cells, (3.0, 2.0, 2.5, 2.0), strict=True)]
-    figure = figure_of(faster, results.rows)
+def test_a_plot_names_the_cells_that_diverged() -> None:
+    unstable = replace(OURS, name="unstable")
+    rows = [row(OURS, 0, 2.0), row(THEIRS, 0, 4.0), row(unstable, 0, 2.0) | {"diverged": True}]
+    suite = replace(PAIR, cells=(*PAIR.cells, unstable))
+    figure = figure_of(suite, rows)
     assert figure is not None
-    assert list(figure.axes[0].lines[1].get_xydata().flat) == pytest.approx([1, 1, 2, 2, 4, 4])  # type: ignore[union-attr]
-    curves = [row(OURS, seed, 2.0) | {"curve": [[60, 3.0 + seed], [120, 2.0]]} for seed in (0, 1)]
-    figure = figure_of(PAIR, curves)
-    assert figure is not None
-    assert list(figure.axes[0].lines[0].get_xydata().flat) == [1, 3.5, 2, 2]  # type: ignore[union-attr]
-
-
-def test_a_plot_hides_neither_a_poor_run_nor_a_diverged_one() -> None:
-    rows = [row(cell, 0, loss) | {"curve": [[60, 5.0], [120, loss]]} for cell, loss in ((OURS, 2.0), (THEIRS, 4.0))]
-    figure = figure_of(PAIR, [*rows, row(OURS, 1, 2.0) | {"diverged": True}])
-    assert figure is not None
-    assert figure.axes[0].get_ylim()[1] > 4.0
-    assert [cell.name in figure.get_supxlabel() for cell in (OURS, THEIRS)] == [True, False]
+    assert [cell.name in figure.get_supxlabel() for cell in suite.cells] == [False, False, True]

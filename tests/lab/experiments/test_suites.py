@@ -13,7 +13,7 @@ from diloco_lab.simulator.virtual_run import version_zero
 from facts import assert_mentions
 
 
-@pytest.mark.parametrize("name", sorted(SUITES.keys() - {"pretrained", "full-fine-tuning"}))  # need transformers
+@pytest.mark.parametrize("name", sorted(SUITES))
 def test_every_cell_of_a_suite_can_be_planned(name: str) -> None:
     made = suite(name)
     assert made.asks.endswith("?")

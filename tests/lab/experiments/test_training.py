@@ -17,7 +17,7 @@ from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Joined, PublicFragment
 from decoupled_diloco.recipes.catalogue import make_task
 from diloco_lab.experiments.ablations import Ablation
-from diloco_lab.experiments.methods import METHODS, Cell, Method, streams, train
+from diloco_lab.experiments.methods import METHODS, Cell, streams, train
 from diloco_lab.experiments.runner import run
 from diloco_lab.simulator.learners import DetachedLink, TaskTrainee
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
@@ -96,17 +96,6 @@ def test_learners_that_come_late_shorten_a_run_of_as_many_tokens_and_make_batche
 def test_the_plain_mean_gives_a_different_model() -> None:
     cell = replace(OURS, settings={})  # with this many fragments, tensors that are merged by the mean are cut
     assert train(cell, 0).val_b != train(replace(cell, variant=Ablation(merge="mean")), 0).val_b
-
-
-@pytest.mark.parametrize("method", METHODS)
-def test_a_curve_ends_at_the_final_loss_within_the_time_and_does_not_change_the_training(method: Method) -> None:
-    cell = replace(OURS, method=method, cluster={"slowest": 2.0}, equal_time=True)
-    plain, traced = train(cell, 1), train(replace(cell, has_curve=True), 1)
-    times, losses = zip(*traced.metrics["curve"], strict=True)
-    assert traced.val_b == plain.val_b == pytest.approx(losses[-1], abs=1e-4)
-    assert list(times) == sorted(times)
-    assert 20 < times[-1] < 25
-    assert losses[0] > losses[len(losses) // 2 + 1] > losses[-1]
 
 
 def test_a_virtual_run_sends_about_half_a_byte_per_parameter_cycle_and_direction() -> None:

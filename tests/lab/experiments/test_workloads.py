@@ -13,7 +13,6 @@ from decoupled_diloco.recipes.text_task import TextTask
 from diloco_lab.experiments import workloads
 from diloco_lab.experiments.catalogue import suite
 from diloco_lab.experiments.runner import train_one
-from diloco_lab.experiments.tuning import TUNING_SEED
 from diloco_lab.experiments.workloads import EXPERTS, TEXT, Experts, MixtureOfExperts, PostTraining
 from facts import raises_with
 from torch.nn.functional import silu
@@ -56,11 +55,11 @@ def test_post_training_rejects_a_corpus_without_docstrings(tmp_path: Path) -> No
         task.evaluate(task.model(0), "B", "full", 0)
 
 
-def test_only_the_tuning_runs_are_shortened() -> None:
-    cell = replace(suite("mixture-of-experts").cells[0], task=TINY, steps=4, tuning_steps=2)
-    tuning, reported = (train_one(cell, seed, None, compiled=False) for seed in (TUNING_SEED, 1))
-    assert (tuning["tokens"], reported["tokens"]) == (2 * TINY.tokens_per_step, 4 * TINY.tokens_per_step)
-    assert tuning["cell"] == reported["cell"] == cell.identity
+def test_a_result_includes_the_metrics_of_its_workload() -> None:
+    cell = replace(suite("mixture-of-experts").cells[0], task=TINY, steps=4)
+    reported = train_one(cell, 1, None, compiled=False)
+    assert reported["tokens"] == 4 * TINY.tokens_per_step
+    assert reported["cell"] == cell.identity
     assert reported["lowest_load"] < 1 < reported["highest_load"]
 
 

@@ -10,7 +10,7 @@ from statistics import median
 
 import pytest
 from diloco_lab.benchmarks.soak import summarize
-from diloco_lab.experiments.analysis import differences, markdown, speedups
+from diloco_lab.experiments.analysis import differences, markdown
 from diloco_lab.experiments.catalogue import suite
 from diloco_lab.experiments.runner import ResultsFile
 
@@ -35,7 +35,6 @@ def quotable(name: str) -> list[set[str]]:
     """Return each result of a suite in the two forms in which a page may quote it: with and without its interval."""
     found, rows = suite(name), results(name).rows
     long = [f"{d.mean:+.1%} ({100 * d.low:+.1f} to {100 * d.high:+.1f})" for d in differences(found, rows)]
-    long += [str(each).removesuffix(", extrapolated") for each in speedups(found, rows)]
     return [{text, text.partition(" ")[0]} for text in long]
 
 

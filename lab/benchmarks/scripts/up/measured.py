@@ -26,25 +26,23 @@ SAMPLE_SECONDS = 0.5
 class Sample:
     """One sample of one process."""
 
-    at: float
     cpu_seconds: float
     rss_bytes: int
 
 
 @dataclass
 class Measured:
-    """Reported metrics of one run, and samples of its processes."""
+    """Reported metrics of one run, and the last sample of each of its processes."""
 
     metrics: dict[str, Any]
     folder: Path
     wall_seconds: float
     seconds_to_first_merge: float | None
     """Seconds from starting `diloco up` to the first merge, by Redis or the log."""
-    processes: dict[str, list[Sample]] = field(default_factory=dict)
+    processes: dict[str, Sample] = field(default_factory=dict)
 
     def cpu_seconds(self, name: str) -> float:
-        rows = self.processes.get(name, [])
-        return rows[-1].cpu_seconds if rows else 0.0
+        return self.processes[name].cpu_seconds if name in self.processes else 0.0
 
 
 def up(*options: str) -> Measured:
@@ -56,7 +54,7 @@ def up(*options: str) -> Measured:
         child = subprocess.Popen(
             [*DILOCO, "up", "--dir", str(folder), "--json", *options], stdout=subprocess.PIPE, stderr=errors, text=True
         )
-        seen: dict[str, list[Sample]] = {}
+        seen: dict[str, Sample] = {}
         while child.poll() is None:
             _sample(folder, seen)
             time.sleep(SAMPLE_SECONDS)
@@ -72,7 +70,7 @@ def up(*options: str) -> Measured:
     )
 
 
-def _sample(folder: Path, seen: dict[str, list[Sample]]) -> None:
+def _sample(folder: Path, seen: dict[str, Sample]) -> None:
     try:
         processes = json.loads((folder / "run.json").read_text()).get("processes", {})
     except (OSError, ValueError):
@@ -81,7 +79,7 @@ def _sample(folder: Path, seen: dict[str, list[Sample]]) -> None:
         pid = told["pid"] if isinstance(told, dict) else told
         sample = read_process(pid) if pid else None
         if sample is not None:
-            seen.setdefault(name, []).append(sample)
+            seen[name] = sample
 
 
 def read_process(pid: int) -> Sample | None:
@@ -90,7 +88,7 @@ def read_process(pid: int) -> Sample | None:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return None
-    return Sample(time.monotonic(), (int(fields[11]) + int(fields[12])) / TICK, int(fields[21]) * PAGE)
+    return Sample((int(fields[11]) + int(fields[12])) / TICK, int(fields[21]) * PAGE)
 
 
 def _first_merge(folder: Path, began: float) -> float | None:
