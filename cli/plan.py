@@ -37,7 +37,13 @@ def _parameter_count(_context: click.Context, _option: click.Parameter, text: st
     "--model", default="", help="Causal language model to train: a name on the Hugging Face Hub, or a folder."
 )
 @click.option("--revision", default="", help="Branch, tag or commit of --model on the Hub.")
-@click.option("--lora", type=click.IntRange(0, 4096), default=0, help="Rank of a LoRA adapter. 0 = train all weights.")
+@click.option(
+    "--lora",
+    type=click.IntRange(0, 4096),
+    default=0,
+    show_default=True,
+    help="Rank of a LoRA adapter. 0 = train all weights.",
+)
 @click.option(
     "--lora-targets", default="", help="Comma-separated modules to adapt, or all-linear. Defaults to peft's choice."
 )

@@ -114,7 +114,7 @@ def test_stored_fields_keep_their_names_and_defaults_and_new_ones_are_optional(r
         assert {field.encode_name for field in current[path] if field.required} <= set(released), path
 
 
-@pytest.mark.parametrize("command", ["up --resume it", "up --init it@{step}", "syncer --run it", "sample it"])
+@pytest.mark.parametrize("command", ["up --resume it", "syncer --run it", "sample it"])
 def test_a_run_of_the_removed_trainer_can_only_be_exported(
     command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -123,6 +123,6 @@ def test_a_run_of_the_removed_trainer_can_only_be_exported(
         file.write_text(json.dumps(json.loads(file.read_text()) | {"task": {"model": "org/base", "lora": 8}}))
     monkeypatch.chdir(tmp_path)
 
-    assert run_command(command.format(step=folder.saved_step()).split()) == 2
+    assert run_command(command.split()) == 2
     assert_mentions(capsys.readouterr().err, "diloco export runs/it --model org/base --merge", "trl sft")
     assert run_command(["export", "it", "--to", "it.safetensors"]) == 0

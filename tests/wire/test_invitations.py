@@ -168,6 +168,7 @@ def test_a_revoked_or_outdated_invitation_is_refused_and_the_others_work(
 def test_join_starts_its_command_before_the_hub_answers_and_kills_it_if_the_hub_refuses(tmp_path: Path) -> None:
     prepared = hub(host="127.0.0.1")
     outdated = invitation_for(hub(run="old", host="127.0.0.1", broker_port=prepared.config.broker_port).folder)
+    invitation_for(prepared.folder)  # creates the broker's key
     pid_file = tmp_path / "pid"
     command = ["sh", "-c", f"echo $$ > {pid_file}; exec sleep 600"]
     with Process(tmp_path, "join", outdated.text(), "--join-timeout", "3600", "--", *command) as join:

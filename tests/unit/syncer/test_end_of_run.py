@@ -90,6 +90,7 @@ def test_invented_names_cannot_exhaust_memory() -> None:
 @pytest.mark.parametrize(("downloads_until", "exits_at"), [(1, 601), (3000, 3600), (9000, 5600)])
 def test_a_download_postpones_the_exit_by_a_time_that_grows_with_the_model(downloads_until: int, exits_at: int) -> None:
     end = finished()
+    end.has_observers = True
     second = 0
     while not end.may_exit(second, second):
         second += 1
