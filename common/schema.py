@@ -18,7 +18,7 @@ from msgspec import Meta
 from typing_extensions import Self
 
 from .config import NAME_PATTERN
-from .errors import Malformed
+from .errors import Malformed, SettingError
 
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -92,7 +92,7 @@ def parse(fields: object, kind: type[Parsed], reason: str) -> Parsed:
     try:
         parsed = msgspec.convert(fields, kind)
         _validate([(kind.__name__, parsed)])
-    except (msgspec.ValidationError, ValueError) as error:
+    except (msgspec.ValidationError, ValueError, SettingError) as error:  # a Job checks its own bounds
         raise Malformed(reason, f"{kind.__name__}: {error}"[:200]) from None
     return parsed
 

@@ -18,7 +18,7 @@ from msgspec import Meta
 from msgspec.structs import astuple
 
 from ..schema import MAX_COUNT, Count, Name, PositiveCount, Record
-from .plan import Quota
+from .plan import JobShare
 from .ranges import Range
 
 MAX_SHARD_ROWS = 2**36
@@ -140,12 +140,12 @@ class Lease(Record, frozen=True, omit_defaults=True):
         _check_ranges(chain.from_iterable(self.ranges))
 
 
-class Assignment(Record, frozen=True, omit_defaults=True):
+class LearnerAssignment(Record, frozen=True, omit_defaults=True):
     """One learner's part of the run's job, and of its data. Either is None if the learners do not share it."""
 
     name: Name
     incarnation: PositiveCount
-    quota: Quota | None = None
+    share: JobShare | None = None
     lease: Lease | None = None
 
 

@@ -206,7 +206,7 @@ class JobState(Record, frozen=True):
     """The factor by which --compensation currently extends the script's epochs: at 1.5, two epochs become three."""
 
 
-class Quota(Record, frozen=True):
+class JobShare(Record, frozen=True):
     """One learner's part of a shared job. Steps are counted from its join, in whole batches of its script."""
 
     speedup: Annotated[float, Meta(ge=1, le=MAX_COUNT)]

@@ -173,7 +173,7 @@ NAMED_IN_UPDATE_BYTES = 72
 """Upper bounds of encoded sizes, for computing how many learners fit into a message. A Call takes CALL_BYTES, plus
 NAMED_IN_CALL_BYTES for each learner that it lists. An Update takes NAMED_IN_UPDATE_BYTES for each contributor."""
 ASSIGNMENT_BYTES = 576
-"""Upper bound of the bytes that one learner's `Assignment` takes in a syncer's heartbeat, if it has one reader."""
+"""Upper bound of the bytes that one `LearnerAssignment` takes in a syncer's heartbeat, if it has one reader."""
 
 
 def most_calls(fragments: int, learners: int) -> int:

@@ -10,14 +10,13 @@ from msgspec import Meta
 from ..config import (
     CODEC_NAMES,
     MAX_ACCUMULATION_STEPS,
-    MAX_DATASET_SIZE,
     MAX_FRAGMENTS,
-    MAX_STEPS,
     MAX_SYNC_EVERY,
     MAX_TENSORS,
     NAME_PATTERN,
 )
-from ..data.corpus import Assignment, DataReport
+from ..data.corpus import DataReport, LearnerAssignment
+from ..data.job import Job
 from ..data.plan import JobState, SharedJob
 from ..hardware import Hardware
 from ..model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
@@ -36,7 +35,7 @@ from ..schema import (
 )
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 28
+PROTOCOL = 29
 """Version of the wire format, in every header. Both sides must use the same. A new optional field does not raise it."""
 MAX_LOSS = MAX_LR = 1e15
 """The largest loss (MAX_LOSS) and learning rate (MAX_LR) in a valid message. Senders clamp their values to them."""
@@ -255,7 +254,7 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     job: SharedJob | None = None
     job_state: JobState | None = None
     """The job and its progress, if the learners share it."""
-    assignments: PerLearner[Assignment] = ()
+    assignments: PerLearner[LearnerAssignment] = ()
     """Each learner's part of that job, and the rows that it is to read next."""
     tokens: Count = 0
     """The tokens that all learners have reported since the start of the run."""
@@ -320,12 +319,8 @@ class Hello(Identified, kind="hello"):
     pid: Annotated[int, Meta(ge=0, le=2**31)] = 0
     hardware: Hardware = Hardware()
     provenance: Provenance = Provenance()
-    steps: Annotated[int, Meta(ge=0, le=MAX_STEPS)] = 0
-    epochs: Annotated[float, Meta(ge=0, le=MAX_STEPS)] = 0.0
-    dataset_size: Annotated[int, Meta(ge=0, le=MAX_DATASET_SIZE)] = 0
-    batch_size: Annotated[float, Meta(ge=0, le=MAX_DATASET_SIZE)] = 0.0
-    accumulation: Annotated[int, Meta(ge=1, le=MAX_ACCUMULATION_STEPS)] = 1
-    """The fields from `steps` to here are those of the script's `Job`; 0 = unknown."""
+    job: Job = Job()
+    """What the sender's script does alone. Its `start` is in `provenance` instead, which is stored with the weights."""
     shared_data: bool = True
     loss_should_fall: bool | None = None
     """Whether a lower training loss means a better model; None if unknown."""

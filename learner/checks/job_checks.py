@@ -11,7 +11,7 @@ from ...common.durations import format_duration
 from ...common.log import get_logger
 from ...common.net.messages import SyncerHeartbeat
 from ..state.identity import Identity
-from ..state.work import Work
+from ..state.work import LearnerProgress
 from .model_warnings import ModelWarnings
 
 log = get_logger("learner")
@@ -43,16 +43,16 @@ class JobCheck:
         self._checks_count = is_first_rank
         self._checks_rate = is_first_rank
 
-    def check(self, work: Work, steps: int) -> None:
+    def check(self, work: LearnerProgress, steps: int) -> None:
         """Log any warnings that are due. Call it after each step, with this learner's step count."""
         if self._checks_count and work.is_miscounted:
             self._checks_count = False
             self._warnings.warn("rows_miscounted", _MISCOUNTED.format(work.step_work))
-        job, _, quota, _ = work.orders
-        if job is None or quota is None or not (self._checks_rate and work.has_peers and steps > STALE_STEPS):
+        job, _, share, _ = work.schedule
+        if job is None or share is None or not (self._checks_rate and work.has_peers and steps > STALE_STEPS):
             return
         self._checks_rate = False
-        keeps_most_steps = work.divides_batch and quota.batch_fraction >= MOST_STEPS * work.batch_share
+        keeps_most_steps = work.divides_batch and share.batch_fraction >= MOST_STEPS * work.batch_share
         if steps - self.rate_set_at > STALE_STEPS and not (keeps_most_steps or job.keeps_steps):
             self._warnings.warn("lr_not_scaled", _NOT_SCALED.format(job.steps))
 

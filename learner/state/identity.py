@@ -7,7 +7,7 @@ import random
 import re
 import socket
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
@@ -69,7 +69,6 @@ class Identity:
     @cached_property
     def hello(self) -> Hello:
         """The message that asks the syncer for admission. It is sent once both uplinks are connected."""
-        job = self.script.job
         return Hello(
             **self.sender,
             role=self.role,
@@ -82,11 +81,7 @@ class Identity:
             provenance=self.layout.provenance,
             share_model=self.share_model,
             bulk_connected=True,
-            steps=job.steps or 0,
-            epochs=float(job.epochs or 0),
-            dataset_size=job.dataset_size or 0,
-            batch_size=float(job.batch_size or 0),
-            accumulation=job.accumulation,
+            job=replace(self.script.job, start=0.0),
             shared_data=self.script.shared_data,
             loss_should_fall=self.script.loss_should_fall,
             payload=pack_layout(self.layout),

@@ -33,7 +33,7 @@ from .counters import Counts
 from .logged_metrics import PendingMetrics
 from .row_tally import RowTally
 from .timing import Progress, RunClock, StepTimes
-from .work import Orders, Work
+from .work import LearnerProgress, ScheduleSnapshot
 
 
 @dataclass(frozen=True)
@@ -179,8 +179,8 @@ class Mailbox:
         self._clock = RunClock()
         self._steps_since_status = 0
         self._captures: list[Capture] = []
-        self._orders = Orders()
-        self.work = Work()
+        self._schedule = ScheduleSnapshot()
+        self.work = LearnerProgress()
         self.metrics = PendingMetrics()
         self.row_tally = RowTally()
         # written by the network thread
@@ -259,12 +259,12 @@ class Mailbox:
         with self._changed:
             self._clock.receive(heartbeat, now, is_pacer=is_pacer)
 
-    def post_orders(self, orders: Orders, now: float) -> None:
+    def post_schedule(self, schedule: ScheduleSnapshot, now: float) -> None:
         """Post this learner's part of the job and of the data, effective at the next session.step()."""
         with self._changed:
-            self._orders = orders
-        if orders.lease is not None and not orders.lease.corpus.is_table:
-            self.shard_lease = orders.lease, now
+            self._schedule = schedule
+        if schedule.lease is not None and not schedule.lease.corpus.is_table:
+            self.shard_lease = schedule.lease, now
 
     def note_merge(self, t: int, now: float) -> None:
         with self._changed:
@@ -345,7 +345,7 @@ class Mailbox:
             finite: Whether its losses are finite.
         """
         with self._changed:
-            self.work.assign(self._orders)
+            self.work.assign(self._schedule)
             if tokens is not None:
                 self.count_step()
             if not finite:

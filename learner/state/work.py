@@ -1,6 +1,6 @@
 """A learner's part of the run's work: its share of the job and of the batch, and its readers' rows. No I/O.
 
-The quota and a table's lease change only at step boundaries. All ranks of a mesh therefore take the same number of
+The share and a table's lease change only at step boundaries. All ranks of a mesh therefore take the same number of
 micro-batches, and draw the same positions.
 """
 
@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from ...common.data.corpus import DataReport, Lease
 from ...common.data.job import Job, round_up, table_size
-from ...common.data.plan import JobState, Quota, SharedJob, whole_micro_batches
+from ...common.data.plan import JobShare, JobState, SharedJob, whole_micro_batches
 from ...common.data.ranges import joined, size_of
 from ...common.net.messages import SyncerHeartbeat, Who
 from .row_queue import Drawn, RowQueue
@@ -31,37 +31,37 @@ ACCUMULATION_TOLERANCE = 0.75
 """A learner keeps its number of micro-batches until its share differs by this many, since measured speeds fluctuate."""
 
 
-class Orders(NamedTuple):
+class ScheduleSnapshot(NamedTuple):
     """What a syncer's heartbeat says about one learner's work. `job` and `state` are None unless the job is shared."""
 
     job: SharedJob | None = None
     state: JobState | None = None
-    quota: Quota | None = None
+    share: JobShare | None = None
     lease: Lease | None = None
 
     @classmethod
-    def of(cls, heartbeat: SyncerHeartbeat, who: Who) -> Orders:
+    def of(cls, heartbeat: SyncerHeartbeat, who: Who) -> ScheduleSnapshot:
         own = next((each for each in heartbeat.assignments if (each.name, each.incarnation) == who), None)
         job, state = (heartbeat.job, heartbeat.job_state) if heartbeat.job and heartbeat.job_state else (None, None)
         if own is None:
             return cls(job, state)
-        quota = own.quota if job else None
-        if quota is not None:
+        share = own.share if job else None
+        if share is not None:
             # Never assume that the others are faster. After two steps of compiling, the syncer may believe that they
             # are fifty times as fast, and a few ordinary steps would then move this learner's schedule to its end for
             # good. A learner that really is slow loses nothing, because heartbeats update it during its steps.
-            learners = sum(each.quota is not None for each in heartbeat.assignments)
-            quota = quota.replace(speedup=min(quota.speedup, learners))
-        return cls(job, state, quota, own.lease)
+            learners = sum(each.share is not None for each in heartbeat.assignments)
+            share = share.replace(speedup=min(share.speedup, learners))
+        return cls(job, state, share, own.lease)
 
 
-class Work:
+class LearnerProgress:
     """Sizes a learner's steps, and records what they have trained on. Thread-safe, for loaders that prefetch.
 
     Attributes:
         job: What this learner's script would do alone.
         mean_accumulation: The mean micro-batches in its steps, which is lower if each epoch ends with a short one.
-        orders: As of the last step boundary.
+        schedule: As of the last step boundary.
         table: The rows of the job's dataset.
         shard_queues: The rows of this process's readers of shards.
         report: What this learner has read, for its heartbeats; None if the script chooses its own rows.
@@ -72,7 +72,7 @@ class Work:
         self.lock = threading.RLock()
         self.job = Job()
         self.mean_accumulation = 1.0
-        self.orders = Orders()
+        self.schedule = ScheduleSnapshot()
         self.table = RowQueue()
         self.shard_queues: Sequence[RowQueue] = ()
         self.report: DataReport | None = None
@@ -98,22 +98,22 @@ class Work:
         self.job = job
         self.mean_accumulation = job.accumulation
 
-    def assign(self, orders: Orders) -> None:
+    def assign(self, schedule: ScheduleSnapshot) -> None:
         with self.lock:
-            self.orders = orders
-            lease = orders.lease
+            self.schedule = schedule
+            lease = schedule.lease
             self.table.assign(lease.ranges[0] if lease and lease.corpus.is_table and lease.ranges else ())
 
     # --- the size of a step ------------------------------------------------------------------------------------------
     @property
     def divides_batch(self) -> bool:
         """Whether this learner may be asked to take fewer micro-batches per step than its script does alone."""
-        return self.orders.job is not None and min(self.orders.job.accumulation, self.job.accumulation) > 1
+        return self.schedule.job is not None and min(self.schedule.job.accumulation, self.job.accumulation) > 1
 
     @property
     def has_peers(self) -> bool:
         """Whether other learners are working on the same job."""
-        return self.orders.quota is not None and self.orders.quota.speedup > 1
+        return self.schedule.share is not None and self.schedule.share.speedup > 1
 
     @property
     def batch_share(self) -> float:
@@ -126,9 +126,9 @@ class Work:
             current = self._micro_batches or self.job.accumulation
             if self._is_step_sized or not self.divides_batch:
                 return current
-            if (quota := self.orders.quota) is not None:
-                is_alone = quota.batch_fraction == 1
-                exact = self.job.accumulation if is_alone else quota.batch_fraction * self.mean_accumulation
+            if (share := self.schedule.share) is not None:
+                is_alone = share.batch_fraction == 1
+                exact = self.job.accumulation if is_alone else share.batch_fraction * self.mean_accumulation
                 if abs(exact - current) > ACCUMULATION_TOLERANCE:
                     # The new size must divide the index. From 15 toward 32, index 60 allows 30, so the wait is short.
                     wanted = whole_micro_batches(exact)
@@ -146,8 +146,8 @@ class Work:
             steps_before = self._full_steps
             self._is_step_sized = False
             self._full_steps += self.batch_share
-            if self.orders.state is not None:
-                self._learners += (self.orders.state.learners - self._learners) / SMOOTHING_STEPS
+            if self.schedule.state is not None:
+                self._learners += (self.schedule.state.learners - self._learners) / SMOOTHING_STEPS
             for queue in self.shard_queues:
                 queue.complete(len(queue.drawn))
             if self.reads_table:
@@ -162,7 +162,7 @@ class Work:
     @property
     def step_work(self) -> float:
         """The work in the script's whole batch, in the unit of `SharedJob.total` or else in positions of the table."""
-        if (shared := self.orders.job) is not None:
+        if (shared := self.schedule.job) is not None:
             return shared.step_work(shared.epochs_per_step(self.job))
         return self.table_size * min(self.job.epochs_per_step, 1.0)
 
@@ -170,27 +170,27 @@ class Work:
     def is_exhausted(self) -> bool:
         """Whether this learner has done its part of the shared job, and the others have all that is left."""
         with self.lock:
-            _, _, quota, lease = self.orders
-            if quota is None:
+            _, _, share, lease = self.schedule
+            if share is None:
                 return False
             if self.reads_table:
                 return lease is not None and lease.is_last and not self.table.untrained
-            return self._full_steps >= quota.last_step - 1e-6
+            return self._full_steps >= share.last_step - 1e-6
 
     def refine(self, announced: Progress) -> Progress:
         """Advance `announced` by the work that the syncer has not counted yet, assuming that all learners kept pace."""
         with self.lock:
-            job, state, quota, _ = self.orders
+            job, state, share, _ = self.schedule
             if job is None or state is None or not announced.steps:
                 return announced
-            if quota is None:
+            if share is None:
                 uncounted = 0.0
             elif self.reads_table:
                 rows = size_of(self.table.lease) - size_of(self.table.untrained)
-                uncounted = math.floor(quota.speedup * rows / state.epoch_factor)
+                uncounted = math.floor(share.speedup * rows / state.epoch_factor)
             else:
-                own_steps = max(0.0, self._full_steps - quota.counted_steps)
-                uncounted = quota.speedup * own_steps * self.step_work / state.epoch_factor
+                own_steps = max(0.0, self._full_steps - share.counted_steps)
+                uncounted = share.speedup * own_steps * self.step_work / state.epoch_factor
             steps = min(job.steps_in(state.done + uncounted), job.steps - 1)
             self._estimate = max(self._estimate, announced.exact, steps * announced.steps / job.steps)
             return Progress(
@@ -202,7 +202,7 @@ class Work:
     def table_size(self) -> int:
         """The positions in an epoch of this learner's dataset, or 0 if the run cannot lease them."""
         size = table_size(self.job.dataset_size or 0, self.job.epochs_per_step)
-        if size and (shared := self.orders.job) is not None:
+        if size and (shared := self.schedule.job) is not None:
             return shared.table_size if shared.dataset_size == self.job.dataset_size else 0
         return size
 

@@ -40,7 +40,7 @@ MAX_SKIP_RATIO = 100
 MAX_UNREAD_RANGES = 4 * MAX_READERS
 
 
-class Demand(NamedTuple):
+class ReadRate(NamedTuple):
     """How fast one learner reads a corpus, and where its readers are."""
 
     rows_per_step: float
@@ -56,7 +56,7 @@ class Demand(NamedTuple):
 
 @dataclass
 class _Reader:
-    demand: Demand = Demand(1.0, 1.0, is_active=False)
+    rate: ReadRate = ReadRate(1.0, 1.0, is_active=False)
     ranges: list[Range] = field(default_factory=list)
     cursor: int | None = None
     opened: set[int] = field(default_factory=set)
@@ -66,19 +66,19 @@ class _Reader:
 
     @property
     def speed(self) -> float:
-        return self.demand.rows_per_step / self.demand.step_seconds if self.demand.is_active else 0.0
+        return self.rate.rows_per_step / self.rate.step_seconds if self.rate.is_active else 0.0
 
     def rows_for(self, seconds: float) -> int:
         """Return the rows of the whole steps that the reader takes in this time, and at least of one step."""
-        if not self.demand.is_active:
+        if not self.rate.is_active:
             return 0
-        steps = max(1, math.ceil(min(seconds / self.demand.step_seconds, MAX_DATASET_SIZE) - 1e-6))
-        return min(math.ceil(steps * self.demand.rows_per_step), MAX_DATASET_SIZE)
+        steps = max(1, math.ceil(min(seconds / self.rate.step_seconds, MAX_DATASET_SIZE) - 1e-6))
+        return min(math.ceil(steps * self.rate.rows_per_step), MAX_DATASET_SIZE)
 
     @property
     def committed_seconds(self) -> float:
         """The time for which a reader of shards may go on after its report, before it learns of a changed lease."""
-        return REPORT_SECONDS + self.demand.step_seconds
+        return REPORT_SECONDS + self.rate.step_seconds
 
     @property
     def committed_rows(self) -> int:
@@ -139,18 +139,18 @@ class Allocator:
     def leased_rows(self, who: Who) -> int:
         return sum(self._rows_in(reader.ranges) for reader in self.learners.get(who, ()))
 
-    def set_demands(self, demands: Mapping[Who, Demand]) -> None:
+    def set_rates(self, rates: Mapping[Who, ReadRate]) -> None:
         """Keep the readers of exactly these learners. The leases of all others become free."""
         known = self.learners
         self.learners = {}
-        for who, demand in demands.items():
+        for who, rate in rates.items():
             readers = known.get(who, [])
-            if len(readers) != len(demand.cursors):
-                readers = [_Reader() for _ in demand.cursors]
+            if len(readers) != len(rate.cursors):
+                readers = [_Reader() for _ in rate.cursors]
             self.learners[who] = readers
-            drawn = joined(sorted(demand.drawn))
-            for reader, cursor in zip(readers, demand.cursors, strict=True):
-                reader.demand = demand
+            drawn = joined(sorted(rate.drawn))
+            for reader, cursor in zip(readers, rate.cursors, strict=True):
+                reader.rate = rate
                 reader.cursor = cursor
                 if drawn:
                     reader.ranges = without_sorted(reader.ranges, drawn)[:LEASED_RANGES]
@@ -252,7 +252,7 @@ class Allocator:
         self._survey()
         for reader in readers:
             # With equal times ahead of them now, rather than at their reports, readers get their pieces in turns.
-            reader.target = reader.rows_for(max(seconds, reader.committed_seconds) + reader.demand.age_seconds)
+            reader.target = reader.rows_for(max(seconds, reader.committed_seconds) + reader.rate.age_seconds)
         # If a reader holds too much of a shared shard, all pieces are dealt again, before the others have skipped them.
         sharing = [each for each in readers if any(self._crowds[shard] > 1 for shard in self._shards_of(each))]
         if any(PIECES * self._rows_in(each.ranges) > (PIECES + 2) * each.target for each in sharing):
@@ -335,7 +335,7 @@ class Allocator:
     def _is_approached(self, position: int) -> bool:
         """Whether an active reader is in the shard of `position`, and has not passed it."""
         shard = self.corpus.shard_of(position)
-        inside = (each for each in self.readers if each.demand.is_active and shard in self._shards_of(each))
+        inside = (each for each in self.readers if each.rate.is_active and shard in self._shards_of(each))
         return self._crowds[shard] > 0 and any(self._is_ahead(each, position) for each in inside)
 
     def _drop_distant_ranges(self) -> None:
@@ -369,7 +369,7 @@ class Allocator:
         return [each for reader in self.readers for each in reader.ranges]
 
     def _survey(self) -> None:
-        drawn = [each for readers in self.learners.values() for reader in readers[:1] for each in reader.demand.drawn]
+        drawn = [each for readers in self.learners.values() for reader in readers[:1] for each in reader.rate.drawn]
         drawn = without(drawn, [(MAX_POSITION // 2, MAX_POSITION)])  # a false report must not claim everything
         self._free = without(self.unread, [*self._leased(), *drawn, *self._beyond_job()])
         if not self.corpus.is_table:

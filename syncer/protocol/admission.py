@@ -22,7 +22,7 @@ from ..model.global_model import GlobalModel
 from ..rounds.membership import HASH_SITE, Member, Membership, Process
 from ..rounds.rounds import Rounds
 from .leader import JoinVerdict, Leader, Reply
-from .start_gate import StartGate, job_of, site_of
+from .start_gate import StartGate, site_of
 
 _SAME_DATA = ". If that is not intended, start again with an exact copy of the data on each machine"
 
@@ -86,7 +86,7 @@ class Admission:
                 self._rounds.stop_awaiting(hello.name)
             # Nothing is assigned until the previous learners have reported what they read during the outage. Without
             # an assignment, a new learner would repeat rows, in steps that do not count.
-            if is_new and self._rounds.outage.returning and self._rounds.division.assigns_work:
+            if is_new and self._rounds.outage.returning and self._rounds.scheduler.assigns_work:
                 return Reply("wait", "the syncer has restarted, and is waiting for its previous learners")
             self._join(hello, now)
         return reply
@@ -138,13 +138,13 @@ class Admission:
     def _join(self, hello: Hello, now: float) -> None:
         is_new = (known := self._rounds.members.get(hello.who)) is None or known.is_restored
         shared = self._rounds.shared
-        job = job_of(hello)
+        job = hello.job
         member = self._rounds.join(
             hello.name,
             hello.incarnation,
             now,
             site_of(hello),
-            hello.dataset_size,
+            job.dataset_size or 0,
             epochs_per_step=shared.job.epochs_per_step(job) if shared else job.epochs_per_step,
         )
         member.process = Process(hello.host, hello.device, hello.pid, hello.hardware)
@@ -177,7 +177,7 @@ class Admission:
         peers = [each for each in live if each is not member and each.site.startswith(HASH_SITE)]
         others = [each for each in peers if each.site != member.site]
         shared = self._rounds.shared
-        is_outside_epochs = shared is not None and hello.shared_data and not self._rounds.division.has_job_data(member)
+        is_outside_epochs = shared is not None and hello.shared_data and not self._rounds.scheduler.has_job_data(member)
         if others:
             message = describe_sites(member, others)
             if is_outside_epochs:

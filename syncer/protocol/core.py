@@ -70,7 +70,7 @@ from .fragment_store import FragmentStore
 from .heartbeats import UrgentState
 from .leader import Leader, SyncerPhase
 from .row_check import RowCheck
-from .start_gate import describe_datasets, differ_in_rows, job_of, leading_hello, shared_job_of, site_of
+from .start_gate import describe_datasets, differ_in_rows, leading_hello, shared_job_of, site_of
 from .time_limit import TimeLimit
 from .weighting import CLIP_RATIO
 from .write_ahead import REQUEST_SECONDS, CriticalState, PendingMerge, Records, WriteAhead, encode_entry
@@ -293,7 +293,7 @@ class SyncerCore:
         """Determine the run's length, and welcome its first learners together."""
         compensation = self.settings.compensation
         leading = leading_hello(hellos, compensation)
-        script = job_of(leading)
+        script = leading.job
         count = len(hellos)
         self.loss_should_fall = hellos[0].loss_should_fall
         announces_length = script.total_steps > 0 or self.steps == 0
@@ -737,7 +737,7 @@ class SyncerCore:
             time_budget=self.time_limit.budget(),
             job=shared.job if shared else None,
             job_state=shared.state() if shared else None,
-            assignments=rounds.division.assignments(),
+            assignments=rounds.scheduler.assignments(),
             tokens=min(rounds.accounts.ledger.total_reported, MAX_COUNT),
             sent_at=now,
             **self.store.payload_bytes,
@@ -752,7 +752,7 @@ class SyncerCore:
             sync_choice=durable.sync_choice,
             pacer=clock.pacing.pacer.who if clock.pacing.pacer else None,
             state=durable.state,
-            refills=self.rounds.division.refills,
+            refills=self.rounds.scheduler.refills,
         )
 
     def _publish_heartbeat(self, now: float, real: float) -> None:

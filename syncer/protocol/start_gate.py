@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ...common.config import Compensation, SyncerConfig
-from ...common.data.job import Job
 from ...common.data.plan import SharedJob
 from ...common.net.messages import Hello, Who
 from ...common.printable import first_names
@@ -23,34 +22,24 @@ GATHER_SECONDS = 5.0
 """How long the start is delayed for further learners, if their number is unknown and the run's length depends on it."""
 
 
-def job_of(hello: Hello) -> Job:
-    return Job(
-        steps=hello.steps or None,
-        epochs=hello.epochs or None,
-        dataset_size=hello.dataset_size or None,
-        batch_size=hello.batch_size or None,
-        accumulation=hello.accumulation,
-    )
-
-
 def shared_job_of(hello: Hello, compensation: Compensation) -> SharedJob | None:
-    return SharedJob.of(job_of(hello), compensation) if hello.shared_data else None
+    return SharedJob.of(hello.job, compensation) if hello.shared_data else None
 
 
 def site_of(hello: Hello) -> str:
     """Identify a learner's dataset. A hash counts only with a size, since sites are weighted by their sizes."""
     if not hello.shared_data:
         return PRIVATE_SITE + hello.name
-    return HASH_SITE + hello.data_hash if hello.data_hash and hello.dataset_size else SHARED_SITE
+    return HASH_SITE + hello.data_hash if hello.data_hash and hello.job.dataset_size else SHARED_SITE
 
 
 def differ_in_rows(hellos: Sequence[Hello], compensation: Compensation) -> bool:
     """Return whether learners that would share a job have datasets of different lengths."""
-    return len({hello.dataset_size for hello in hellos if shared_job_of(hello, compensation)} - {0}) > 1
+    return len({hello.job.dataset_size for hello in hellos if shared_job_of(hello, compensation)} - {None}) > 1
 
 
 def describe_datasets(hellos: Sequence[Hello]) -> str:
-    sizes = first_names([f"{hello.name} has {hello.dataset_size} rows" for hello in hellos])
+    sizes = first_names([f"{hello.name} has {hello.job.dataset_size or 0} rows" for hello in hellos])
     return (
         f"the datasets differ in length ({sizes}), so the learners cannot share their epochs, and the run takes as "
         "long as the largest would alone; to finish sooner, give all learners the same data. If each site has its own "
@@ -65,10 +54,10 @@ def leading_hello(hellos: Sequence[Hello], compensation: Compensation) -> Hello:
         if not (has_several_datasets or differ_in_rows(hellos, compensation)):
             return hellos[0]
         hellos = [replace(hello, shared_data=False) for hello in hellos]
-    declared = [hello for hello in hellos if job_of(hello).total_steps] or hellos
-    if all(hello.dataset_size for hello in declared):
-        return max(declared, key=lambda hello: (hello.dataset_size, job_of(hello).total_steps))
-    return max(declared, key=lambda hello: job_of(hello).total_steps)  # a stream has no size, but may be the largest
+    declared = [hello for hello in hellos if hello.job.total_steps] or hellos
+    if all(hello.job.dataset_size for hello in declared):
+        return max(declared, key=lambda hello: (hello.job.dataset_size or 0, hello.job.total_steps))
+    return max(declared, key=lambda hello: hello.job.total_steps)  # a stream has no size, but may be the largest
 
 
 class StartGate:
@@ -136,7 +125,7 @@ class StartGate:
         config = self._config
         expected = max(self._config.wait_for, self._config.learners)
         first, _ = next(iter(self._waiting.values()))
-        job = job_of(first)
+        job = first.job
         count = len(self._waiting)
         # No steps count below the quorum, so only a script that stops by itself has to wait for it.
         has_own_length = job.total_steps > 0 or job.epochs is not None

@@ -12,14 +12,16 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from fractions import Fraction
 
+from msgspec import field
+
 from ...common.config import HEARTBEAT_SECONDS, Compensation
-from ...common.data.corpus import MAX_READERS, Assignment, Corpus, DataReport, Lease, ReadCounts
+from ...common.data.corpus import MAX_READERS, Corpus, DataReport, LearnerAssignment, Lease, ReadCounts
 from ...common.data.job import table_size
-from ...common.data.plan import Quota, SharedJob
+from ...common.data.plan import JobShare, SharedJob
 from ...common.data.ranges import Range
 from ...common.net.messages import Who
 from ...common.schema import MAX_COUNT, Record
-from ..data.allocator import Allocator, Demand, SavedAllocator
+from ..data.allocator import Allocator, ReadRate, SavedAllocator
 from ..data.progress import JobProgress, Pace
 from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
 from .pacing import ABSENT_LEARNER_SECONDS
@@ -47,9 +49,9 @@ class _Worker:
     """When the learner last made progress, or was ready to but had no work."""
     counted_steps: float = 0.0
     counts: ReadCounts = ReadCounts()
-    quota: Quota | None = None
-    quota_at: float = -math.inf
-    """When it was last given a quota."""
+    share: JobShare | None = None
+    share_at: float = -math.inf
+    """When it was last given a share."""
     corpus: Corpus | None = None
     is_suspended: bool = False
     report: DataReport | None = None
@@ -60,10 +62,10 @@ class SavedWorker(Record, frozen=True, kw_only=True):
     who: Who
     counted_steps: float = 0.0
     counts: ReadCounts = ReadCounts()
-    quota: Quota | None = None
+    share: JobShare | None = field(default=None, name="quota")  # the name that runs store
 
 
-class SavedDivision(Record, frozen=True, kw_only=True):
+class SavedSchedule(Record, frozen=True, kw_only=True):
     progress: JobProgress | None = None
     initial_learners: int = 1
     site: str = SHARED_SITE
@@ -71,7 +73,7 @@ class SavedDivision(Record, frozen=True, kw_only=True):
     workers: tuple[SavedWorker, ...] = ()
 
 
-class Division:
+class WorkScheduler:
     """Divides the run's job, if the learners share it, and each corpus that they read.
 
     Attributes:
@@ -143,15 +145,15 @@ class Division:
         for member in everyone:
             self._workers[member.who].is_suspended = member.is_present and (member.is_excluded or not has_quorum)
 
-        self._set_demands(working, active, step_seconds, now)
+        self._set_read_rates(working, active, step_seconds, now)
         if self.progress is not None:
             sharing = self._job_workers(everyone, now) if has_quorum else []
-            self._set_quotas(self.progress, sharing, active, step_seconds, now)
+            self._set_shares(self.progress, sharing, active, step_seconds, now)
         for allocator in self.allocators.values():
             self.refills += allocator.refill(max(LEASE_SECONDS, LEASE_STEPS * step_seconds), steps_left * step_seconds)
         self._forget_unused_corpora()
 
-    def assignments(self) -> tuple[Assignment, ...]:
+    def assignments(self) -> tuple[LearnerAssignment, ...]:
         is_first = not any(each.counts.rows and not each.learners for each in self.streams)
         in_use = [allocator for allocator in self.allocators.values() if allocator.learners]
         leases = dict(each for allocator in in_use for each in allocator.leases(is_first_corpus=is_first))
@@ -160,8 +162,8 @@ class Division:
                 leases[who] = Lease(self.allocators[worker.corpus.key].corpus, ranges=(), is_suspended=True)
             if worker.counts.rows and who in leases:  # it has compared them, and they would double the heartbeat
                 leases[who] = leases[who].replace(corpus=leases[who].corpus.replace(probes=()))
-        assigned = (Assignment(*who, worker.quota, leases.get(who)) for who, worker in self._workers.items())
-        return tuple(each for each in assigned if each.quota or each.lease)
+        assigned = (LearnerAssignment(*who, worker.share, leases.get(who)) for who, worker in self._workers.items())
+        return tuple(each for each in assigned if each.share or each.lease)
 
     # --- counting ----------------------------------------------------------------------------------------------------
     @property
@@ -236,8 +238,8 @@ class Division:
         if self.has_job_data(member):
             progress.passes += work * progress.job.epochs / progress.job.total
         # A learner that has only missed a few heartbeats still gets its work merged.
-        had_quota = worker.quota is not None or (now - worker.quota_at < EXPIRY_SECONDS and not worker.is_suspended)
-        if had_quota and not reads_table:
+        had_share = worker.share is not None or (now - worker.share_at < EXPIRY_SECONDS and not worker.is_suspended)
+        if had_share and not reads_table:
             progress.credit(work)
 
     # --- assigning ---------------------------------------------------------------------------------------------------
@@ -262,7 +264,7 @@ class Division:
             rows = corpus.shard_rows * min(member.epochs_per_step, 1.0)
         return rows * self._batch_share(member)
 
-    def _set_demands(
+    def _set_read_rates(
         self, working: list[Member], active: Collection[Who], untimed_step_seconds: float, now: float
     ) -> None:
         readers = defaultdict[int, list[Member]](list)
@@ -272,19 +274,19 @@ class Division:
         room = MAX_READERS
         for key, allocator in self.allocators.items():
             preferred = {member.who for member in prefer(readers[key], lambda member: member.who in active)}
-            demands = {}
+            rates = {}
             for member in readers[key]:
                 rows = self._rows_per_step(member, allocator.corpus)
-                demand = Demand(rows, _step_seconds(member, untimed_step_seconds), member.who in preferred)
+                rate = ReadRate(rows, _step_seconds(member, untimed_step_seconds), member.who in preferred)
                 report = self._workers[member.who].report
                 if report is not None and not allocator.corpus.is_table:
                     # A learner that gets no readers raises an error.
                     cursors = report.cursors if len(report.cursors) <= room else ()
                     room -= len(cursors)
                     age_seconds = min(now - member.heard_at, HEARTBEAT_SECONDS)
-                    demand = demand._replace(cursors=cursors, drawn=report.drawn, age_seconds=age_seconds)
-                demands[member.who] = demand
-            allocator.set_demands(demands)
+                    rate = rate._replace(cursors=cursors, drawn=report.drawn, age_seconds=age_seconds)
+                rates[member.who] = rate
+            allocator.set_rates(rates)
 
     def _job_workers(self, everyone: list[Member], now: float) -> list[Member]:
         """Return the learners whose work counts toward the shared job."""
@@ -294,7 +296,7 @@ class Division:
             eligible = everyone
         return [member for member in eligible if member.wants_rows]
 
-    def _set_quotas(
+    def _set_shares(
         self,
         progress: JobProgress,
         sharing: list[Member],
@@ -303,9 +305,9 @@ class Division:
         now: float,
     ) -> None:
         """Replan the job for these learners, and give each a part of the remaining work that suits its speed."""
-        previous = {who: worker.quota for who, worker in self._workers.items()}
+        previous = {who: worker.share for who, worker in self._workers.items()}
         for worker in self._workers.values():
-            worker.quota = None
+            worker.share = None
         if not sharing:
             return
         paces = {}
@@ -336,17 +338,17 @@ class Division:
             steps_left = progress.remaining / total_speed / _step_seconds(member, untimed_step_seconds)
             has_work = member.who in advancing and progress.remaining > 0
             whole_steps = max(1, math.ceil(steps_left - 1e-6)) if has_work else 0
-            worker.quota = Quota(
+            worker.share = JobShare(
                 speedup=min(max(1.0, timed_speed / pace.speed), progress.job.steps),
                 batch_fraction=1 / self._initial_learners if is_starting else min(1.0, pace.speed / total_speed),
                 counted_steps=min(worker.counted_steps, MAX_COUNT),
                 last_step=min(worker.counted_steps + whole_steps * pace.batch_share, MAX_COUNT),
             )
-            worker.quota_at = now
+            worker.share_at = now
             before = previous[member.who]
             reads_table = worker.corpus is not None and worker.corpus.is_table
             is_resumed = (
-                member.is_idle and not reads_table and before is not None and worker.quota.last_step > before.last_step
+                member.is_idle and not reads_table and before is not None and worker.share.last_step > before.last_step
             )
             self.refills += before is None or is_resumed
 
@@ -357,19 +359,19 @@ class Division:
             del self.allocators[allocator.corpus.key]
 
     # --- recovery ----------------------------------------------------------------------------------------------------
-    def to_record(self) -> SavedDivision:
-        return SavedDivision(
+    def to_record(self) -> SavedSchedule:
+        return SavedSchedule(
             progress=self.progress,
             initial_learners=self._initial_learners,
             site=self._site,
             allocators=tuple(allocator.to_record() for allocator in self.allocators.values()),
             workers=tuple(
-                SavedWorker(who=who, counted_steps=each.counted_steps, counts=each.counts, quota=each.quota)
+                SavedWorker(who=who, counted_steps=each.counted_steps, counts=each.counts, share=each.share)
                 for who, each in self._workers.items()
             ),
         )
 
-    def restore(self, saved: SavedDivision, now: float) -> None:
+    def restore(self, saved: SavedSchedule, now: float) -> None:
         self.progress = saved.progress
         self._initial_learners = saved.initial_learners
         self._site = saved.site
@@ -378,10 +380,10 @@ class Division:
             table.rows_left = math.ceil(self.progress.remaining)  # or learners that have done their part would go on
         for each in saved.workers:
             self._workers[each.who] = _Worker(
-                advanced_at=now, counted_steps=each.counted_steps, counts=each.counts, quota=each.quota
+                advanced_at=now, counted_steps=each.counted_steps, counts=each.counts, share=each.share
             )
 
-    def continue_streams(self, saved: SavedDivision) -> None:
+    def continue_streams(self, saved: SavedSchedule) -> None:
         """Take over another run's place in its shards and streams. Its tables belong to its own job."""
         allocators = map(Allocator.from_record, saved.allocators)
         self.allocators |= {each.corpus.key: each for each in allocators if not each.corpus.is_table}

@@ -19,7 +19,7 @@ from ...common.net.messages import LearnerHeartbeat
 from ...common.run import stored
 from ...common.run.tape import Row, TapeWriter
 from ...common.schema import Record
-from .division import SavedDivision
+from .division import SavedSchedule
 from .membership import Member
 from .saved import SavedRounds
 from .types import COVERED, Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost
@@ -155,7 +155,7 @@ def arguments_of(row: Row) -> dict[str, Any]:
     if "saved" in row:
         arguments["saved"] = stored.convert(row["saved"], SavedRounds)
     if "division" in row:
-        arguments["division"] = stored.convert(row["division"], SavedDivision)
+        arguments["division"] = stored.convert(row["division"], SavedSchedule)
     return arguments
 
 

@@ -30,7 +30,7 @@ from ...common.run.tape import TapeWriter
 from ..data.progress import JobProgress
 from .accounts import Accounts
 from .clock import Clock
-from .division import Division, SavedDivision
+from .division import SavedSchedule, WorkScheduler
 from .ending import Ending
 from .former_members import expired
 from .grace import OUTAGE_SECONDS
@@ -68,7 +68,7 @@ class Rounds:
         self.recorder = None if tape is None else Recorder(tape)
         self.members = Membership()
         self.clock = Clock(settings, len(parameters))
-        self.division = Division()
+        self.scheduler = WorkScheduler()
         self.accounts = Accounts(parameters, rebases=settings.rebases(0))
         self.ending = Ending()
         self.outage = Outage(len(parameters), settings.grace_seconds)
@@ -84,7 +84,7 @@ class Rounds:
     @property
     def shared(self) -> JobProgress | None:
         """The job's progress if the learners share it, or None if each takes all of the run's steps."""
-        return self.division.progress
+        return self.scheduler.progress
 
     @property
     def is_running(self) -> bool:
@@ -193,7 +193,7 @@ class Rounds:
     def _update_pacing(self, now: float) -> None:
         """Update the assignments and, without a shared job, choose the learner whose steps count as global steps."""
         steps_left = self.settings.steps - self.clock.t
-        self.division.update(self.members, self.settings.quorum, steps_left, self.outage.returning, now)
+        self.scheduler.update(self.members, self.settings.quorum, steps_left, self.outage.returning, now)
         if self.shared is None:
             self.clock.pacing.choose(self.members, self.settings.quorum, now, is_recovering=bool(self.outage.returning))
         elif self.is_running:
@@ -257,13 +257,13 @@ class Rounds:
         """Start a run of `steps` global steps whose learners share `job`."""
         self.clock.set_length(steps, job.start_fraction)
         start = Fraction(self.clock.t, steps)
-        self.division.share_job(job, initial_learners, self.settings.compensation, start, site)
+        self.scheduler.share_job(job, initial_learners, self.settings.compensation, start, site)
         self.clock.pacing.start_counting(initial_learners, job.epochs / steps)
 
     @recorded
-    def continue_streams(self, division: SavedDivision) -> None:
+    def continue_streams(self, division: SavedSchedule) -> None:
         """Start reading where the run that --init names had got to."""
-        self.division.continue_streams(division)
+        self.scheduler.continue_streams(division)
 
     @recorded
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
@@ -468,7 +468,7 @@ class Rounds:
             accounts=accounts.to_record(),
             members=self.members.to_records(),
             counters=self.members.counters,
-            division=self.division.to_record(),
+            division=self.scheduler.to_record(),
             live_learners=tuple(sorted(live | self.outage.returning)),
             ending=self.ending.to_record(),
         )
@@ -481,7 +481,7 @@ class Rounds:
         self.members.counters = saved.counters
         self.clock.restore(saved.clock, self.members)
         self.accounts.restore(saved.accounts)
-        self.division.restore(saved.division, now)
+        self.scheduler.restore(saved.division, now)
         self.outage.expect(saved.live_learners, now)
         if self.shared is not None and self.settings.steps != saved.clock.steps:
             self.shared.resize(Fraction(self.settings.steps, saved.clock.steps))

@@ -377,7 +377,7 @@ def _planned_distinct_share(rounds: Rounds) -> float:
     else:
         passes = rounds.shared.passes if rounds.shared.job.has_epochs else 0.0
     # Leases are contiguous, so one learner may be in the second pass while another is still in the first.
-    counts = rounds.division.counts
+    counts = rounds.scheduler.counts
     return min(1 / max(1.0, passes), 1 - counts.repeated_rows / max(1, counts.rows))
 
 

@@ -25,13 +25,14 @@ from decoupled_diloco.common.config import (
 from decoupled_diloco.common.data.corpus import (
     LEASED_RANGES,
     MAX_SHARDS,
-    Assignment,
     Corpus,
     DataReport,
+    LearnerAssignment,
     Lease,
     ReadCounts,
 )
-from decoupled_diloco.common.data.plan import JobState, Quota, SharedJob
+from decoupled_diloco.common.data.job import Job
+from decoupled_diloco.common.data.plan import JobShare, JobState, SharedJob
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.hardware import ALL_CORES, Hardware
 from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, pack, split
@@ -92,7 +93,7 @@ STREAMS = st.builds(
 TABLES = st.builds(
     Corpus, st.integers(-(2**32), -1), st.just(1), INCARNATIONS, st.just(True), st.just(1), st.just(()), COUNTS
 )
-QUOTAS = st.builds(Quota, st.floats(1, 1e4), st.floats(0, 1), AMOUNTS, AMOUNTS)
+JOB_SHARES = st.builds(JobShare, st.floats(1, 1e4), st.floats(0, 1), AMOUNTS, AMOUNTS)
 LEASES = st.builds(Lease, STREAMS | TABLES, tuples(RANGES, 2), *[st.booleans()] * 3, COUNTS, INCARNATIONS)
 READ_COUNTS = st.builds(ReadCounts, COUNTS, COUNTS, COUNTS, COUNTS)
 REPORTS = st.builds(
@@ -154,9 +155,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
         st.floats(0, 1),
     ),
     "job_state": st.none() | st.builds(JobState, AMOUNTS, st.floats(1, 1e4), st.floats(1, 3)),
-    "assignments": tuples(st.builds(Assignment, NAMES, INCARNATIONS, st.none() | QUOTAS, st.none() | LEASES)),
-    "accumulation": st.integers(1, 2**32),
-    "batch_size": AMOUNTS,
+    "assignments": tuples(
+        st.builds(LearnerAssignment, NAMES, INCARNATIONS, st.none() | JOB_SHARES, st.none() | LEASES)
+    ),
     "first_losses": COUNTS,
     "batch_share": st.floats(2**-32, 1),
     "mean_batch_share": st.floats(2**-32, 1),
@@ -177,9 +178,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "row_counts": tuples(st.tuples(st.integers(0, 2**64 - 1), INCARNATIONS)),
     "loader_kind": st.sampled_from(["table", "shards", "stream", "undivided", "own"]),
     "for_metrics": st.booleans(),
-    "epochs": st.floats(0, 2**40),
     "shared_data": st.booleans(),
-    "dataset_size": st.integers(0, 2**53),
     "loss_should_fall": st.none() | st.booleans(),
     "remaining": st.none() | tuples(FRAGMENTS),
     "fragments": FRAGMENTS,
@@ -235,7 +234,15 @@ PARTICULAR: dict[tuple[str, str], st.SearchStrategy[Any]] = {
     ("fragment", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS, COUNTS, COUNTS)),
     ("fragment", "name"): st.just("_") | NAMES,
     ("goodbye", "reason"): st.sampled_from(["finished", "left", "stopped", "diverged", "failed"]),
-    ("hello", "steps"): st.integers(0, 2**40),
+    ("hello", "job"): st.builds(
+        Job,
+        steps=st.none() | st.integers(1, 2**40),
+        epochs=st.none() | st.floats(1e-9, 2**40),
+        dataset_size=st.none() | st.integers(1, 2**53),
+        batch_size=st.none() | st.floats(1e-9, 2**53),
+        accumulation=st.integers(1, 2**32),
+        start=st.just(0.0),
+    ),
     ("welcome", "reason"): text(1000),
     ("receipt", "reason"): text(1000),
 }
@@ -310,7 +317,7 @@ def test_every_field_of_every_message_declares_its_limits() -> None:
         (DataReport, {"corpus": {"key": -1}}),
         (DataReport, {"corpus": {"key": 1, "is_table": True}}),
         (DataReport, {"corpus": {"key": 1, "probes": [float("nan")]}}),
-        (Assignment, {"name": "a", "incarnation": 1, "lease": {"corpus": {"key": 1}, "ranges": [[[5, 4]]]}}),
+        (LearnerAssignment, {"name": "a", "incarnation": 1, "lease": {"corpus": {"key": 1}, "ranges": [[[5, 4]]]}}),
     ],
 )
 def test_an_invalid_value_is_malformed_at_any_depth(kind: Any, values: dict[str, Any]) -> None:
@@ -602,7 +609,7 @@ def test_the_largest_heartbeat_and_update_of_the_most_learners_and_calls_can_be_
     table = Corpus(key=-(2**32), shard_rows=MAX_COUNT, is_table=True)
     lease = Lease(table, (((MAX_COUNT - 1, MAX_COUNT),) * LEASED_RANGES,), reserve=MAX_COUNT, readers=learners)
     heartbeat = SyncerHeartbeat(
-        assignments=tuple(Assignment(*who, Quota(1.5, 0.5, 0.5, 0.5), lease) for who in names),
+        assignments=tuple(LearnerAssignment(*who, JobShare(1.5, 0.5, 0.5, 0.5), lease) for who in names),
         run="r" * 40,
         term=MAX_COUNT,
         state="running",

@@ -9,16 +9,16 @@ from decoupled_diloco.common.data.corpus import (
     MAX_POSITION,
     MAX_SHARD_ROWS,
     MAX_SHARDS,
-    Assignment,
     Corpus,
     DataReport,
+    LearnerAssignment,
     ReadCounts,
 )
 from decoupled_diloco.common.net.frames import pack
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.schema import MAX_COUNT, parse
-from decoupled_diloco.syncer.rounds.division import Division
 from decoupled_diloco.syncer.rounds.membership import Membership
+from decoupled_diloco.syncer.rounds.scheduler import WorkScheduler
 from hypothesis import given
 from hypothesis import strategies as st
 from records import reread
@@ -41,7 +41,7 @@ reports = st.builds(
 @given(st.lists(reports, max_size=4))
 def test_false_reports_leave_an_honest_learner_with_valid_rows(false_reports: list[DataReport]) -> None:
     members = Membership()
-    division = Division()
+    division = WorkScheduler()
     honest = DataReport(corpus=Corpus(key=0, shards=3), cursors=(None, None), is_waiting=True)
     for false in false_reports:
         for name, report in ("liar", false), ("honest", honest):
@@ -62,9 +62,9 @@ def test_false_reports_leave_an_honest_learner_with_valid_rows(false_reports: li
             members.join(name, 1, 0.0)
             members.heartbeat(heartbeat, 0.0)
             division.update(members, quorum=1, steps_left=100, returning=(), now=0.0)
-        sent = [parse(msgpack.unpackb(pack(each)), Assignment, "field") for each in division.assignments()]
+        sent = [parse(msgpack.unpackb(pack(each)), LearnerAssignment, "field") for each in division.assignments()]
         first, second = next(each.lease.ranges for each in sent if each.name == "honest" and each.lease)
         assert first
         assert second
         assert all(before[1] <= after[0] for before, after in pairwise(sorted(first + second)))
-        Division().restore(reread(division.to_record()), 0.0)
+        WorkScheduler().restore(reread(division.to_record()), 0.0)
