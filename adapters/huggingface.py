@@ -31,6 +31,7 @@ from ..common.process import outcome
 from ..common.run.folder import RunFolder
 from ..learner.arguments import check_options, overridden, tensor_options
 from ..learner.data.loaders import (
+    can_divide_rows,
     can_share_rows,
     count_rows,
     is_datasets_stream,
@@ -189,8 +190,11 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             rows=count_rows([train_dataloader]),
             batch_size=trainer.get_total_train_batch_size(args),
         )
+        divide_rows = can_divide_rows(train_dataloader) and not _couples_rows(trainer)
         options: dict[str, Any] = {
-            "job": replace(job, accumulation=_divisible_accumulation(trainer, train_dataloader)),
+            "job": replace(
+                job, accumulation=_divisible_accumulation(trainer, train_dataloader), divide_rows=divide_rows
+            ),
             "loss_should_fall": _loss_should_fall(trainer),
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
             # It may be left over from an earlier job, so only the user's checkpoint can start a run.
@@ -281,7 +285,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if self._batch_index is not None:
             args.gradient_accumulation_steps = self._script_accumulation  # checkpoints store the arguments
             self._batch_index += len(self._batches)
-            control.should_epoch_stop |= self._batch_index >= self._epoch_batches
+            control.should_epoch_stop |= self._batch_index >= self._epoch_batches and not self._training.outlasts_length
         loss = None
         self._loss_steps += 1
         if self._loss_steps >= min(state.logging_steps or LOSS_STEPS, LOSS_STEPS):
@@ -499,7 +503,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     def _run_epochs(self, run_epoch: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
         """Run epochs until the run ends; a fast learner needs more than the Trainer has planned."""
         trainer = self._trainer
-        divides_batch = self._training.divides_batch
+        divides_batch = self._training.divides_accumulation or self._training.may_divide_rows
         self._epoch_batches = arguments["steps_in_epoch"]
         # Otherwise, the loader would start over after the planned steps, although it has batches left.
         if divides_batch or not has_length(arguments["train_dataloader"]):
@@ -552,10 +556,14 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     ) -> Any:
         self._reseed_if_resumed()
         if self._batch_index is not None:
-            # The Trainer steps at multiples of this argument, and some subclasses divide their loss by it.
-            num_batches = self.session.accumulation_steps(self._batch_index)
-            self._trainer.args.gradient_accumulation_steps = num_batches
-            num_batches = min(num_batches, self._epoch_batches - self._batch_index)
+            if self._training.divides_accumulation:
+                # The Trainer steps at multiples of this argument, and some subclasses divide their loss by it.
+                num_batches = self.session.accumulation_steps(self._batch_index)
+                self._trainer.args.gradient_accumulation_steps = num_batches
+            else:
+                num_batches -= self._batch_index % num_batches
+            if self._batch_index < self._epoch_batches:  # it also steps there, even if the loader has more batches
+                num_batches = min(num_batches, self._epoch_batches - self._batch_index)
         try:
             self._batches, items = get_batch_samples(epoch_iterator, num_batches, *args, **kwargs)
         except ValueError:  # accelerate rejects an empty epoch, as that of a stream that cannot be read twice
@@ -672,6 +680,15 @@ def _divisible_accumulation(trainer: Any, loader: Any) -> int:
     has_own_divisor = trainer.is_deepspeed_enabled or trainer.accelerator.gradient_accumulation_steps > 1
     is_fixed = generates or balances_steps or has_own_divisor
     return 1 if is_fixed else int(trainer.args.gradient_accumulation_steps)
+
+
+def _couples_rows(trainer: Any) -> bool:
+    """Return whether the trainer's loss is known to compare the rows of a batch, so that a smaller one changes it."""
+    classes = type(trainer).__mro__
+    has_in_batch_negatives = any(cls.__module__.startswith("sentence_transformers") for cls in classes)
+    estimates_kl_in_batch = any(cls.__name__.endswith("KTOTrainer") for cls in classes)
+    compares_generations = hasattr(trainer, "reward_funcs")  # GRPO and RLOO
+    return has_in_batch_negatives or estimates_kl_in_batch or compares_generations
 
 
 def _loss_should_fall(trainer: Any) -> bool | None:

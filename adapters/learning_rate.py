@@ -66,6 +66,10 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
         table = [deepcopy(preview(scheduler_step(sample / SAMPLES))) for sample in range(SAMPLES + 1)]
         return table, find_peak(lambda fraction: sum(float(each["lr"]) for each in table[round(fraction * SAMPLES)]))
 
+    def rate_at(fraction: float) -> float:
+        table, _ = table_and_peak()
+        return sum(float(each["lr"]) for each in table[round(fraction * SAMPLES)])
+
     def set_rates(*, advance: bool = True) -> None:
         nonlocal step, factor, scheduled
         groups = scheduler.optimizer.param_groups
@@ -79,6 +83,7 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
                 if progress.fraction > peak:
                     scheduled = table[round(schedule_fraction(progress, peak) * SAMPLES)]
             factor = session.learning_rate(lambda _: 1.0)  # the ramp; the call also reports that the rule is in use
+            session.adapter.declare_schedule(rate_at)
         if isinstance(scheduler, OneCycleLR | LambdaLR):  # it may raise if a fast learner steps it past its end
             scheduler.last_epoch = step
         for group, options in zip(groups, scheduled, strict=True):

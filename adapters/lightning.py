@@ -29,7 +29,14 @@ from ..common.log import get_logger
 from ..common.process import outcome
 from ..learner.arguments import check_options, overridden, tensor_options
 from ..learner.checks.step_counter import PendingTokens
-from ..learner.data.loaders import can_share_rows, can_share_stream, count_rows, reseed_order, reseed_workers
+from ..learner.data.loaders import (
+    can_divide_rows,
+    can_share_rows,
+    can_share_stream,
+    count_rows,
+    reseed_order,
+    reseed_workers,
+)
 from ..learner.model.temporary_copy import temporary_copies
 from ..learner.session import Session, join
 from .batches import count_tokens
@@ -65,6 +72,7 @@ _TRAINER_NAMES = (
     "fit_loop._combined_loader.flattened",
     "fit_loop._data_fetcher",
     "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop._num_ready_batches_reached",
     "fit_loop.epoch_loop._should_check_val_fx",
     "fit_loop.epoch_loop.update_lr_schedulers",
     "fit_loop.epoch_loop.batch_progress.is_last_batch",
@@ -236,6 +244,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._watch_checkpoints(trainer)
         training.wrap(trainer.fit_loop, "on_run_end", partial(self._end, trainer))
         training.wrap(trainer.fit_loop.epoch_loop, "_should_check_val_fx", partial(self._should_validate, trainer))
+        training.wrap(trainer.fit_loop.epoch_loop, "_num_ready_batches_reached", partial(self._is_last_batch, trainer))
         if trainer.progress_bar_callback is not None:
             training.wrap(trainer.progress_bar_callback, "on_train_batch_end", self._show_run_progress)
         self._continue_or_stop(trainer)
@@ -248,8 +257,11 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         self._epoch_is_empty = False
         self._limits.restore()
-        if self._training.divides_batch:
+        if self._training.divides_accumulation:
             trainer.accumulate_grad_batches = self._training.session.accumulation_steps(batch_idx)
+        fetcher = trainer.fit_loop._data_fetcher  # noqa: SLF001
+        if self._training.outlasts_length and fetcher.length is not None:
+            fetcher.length = sys.maxsize  # until the next epoch, which measures the loader again
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
@@ -265,8 +277,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             with self._scheduling(trainer):
                 self._training.step(self._pending.take(), loss)
             self._log_run_metrics(trainer)
-            if self._epochs is not None and self._training.may_end_epoch and self._epochs.is_epoch_over:
-                self._end_epoch_early(trainer, batch_idx)
+            is_run_epoch_over = self._epochs is not None and self._epochs.is_epoch_over
+            if self._training.may_end_epoch and (is_run_epoch_over or self._training.is_epoch_exhausted):
+                self._end_epoch_early(trainer)
         elif not pl_module.automatic_optimization:
             self._pending.watch_gradients()
         self._continue_or_stop(trainer)
@@ -358,7 +371,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def _scheduling(self, trainer: Trainer) -> Iterator[None]:
         """Enclose an update of the rates. Schedules count the script's steps, so they must see the script's length."""
         current = trainer.accumulate_grad_batches
-        if self._training.divides_batch:
+        if self._training.divides_accumulation:
             trainer.accumulate_grad_batches = self._script_accumulation
         self._is_scheduling = True
         try:
@@ -368,9 +381,12 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._is_scheduling = False
             trainer.accumulate_grad_batches = current
 
-    def _end_epoch_early(self, trainer: Trainer, batch_idx: int) -> None:
+    def _is_last_batch(self, trainer: Trainer, has_reached_length: Callable[[], bool]) -> bool:
+        return trainer.is_last_batch if self._training.outlasts_length else has_reached_length()
+
+    def _end_epoch_early(self, trainer: Trainer) -> None:
         loop = trainer.fit_loop.epoch_loop
-        was_last_batch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
+        was_last_batch = loop._num_ready_batches_reached()  # noqa: SLF001
         loop.batch_progress.is_last_batch = True
         if not was_last_batch:  # Lightning has already passed the point where it steps the schedulers of an epoch
             loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
@@ -742,7 +758,7 @@ def _job(trainer: Trainer, epoch_steps: float, loaders: Sequence[Any]) -> Job:
         * trainer.accumulate_grad_batches
         * trainer.world_size,
     )
-    return replace(job, accumulation=_divisible_accumulation(trainer))
+    return replace(job, accumulation=_divisible_accumulation(trainer), divide_rows=can_divide_rows(loaders[0]))
 
 
 def _own_steps(trainer: Trainer) -> int:

@@ -82,7 +82,7 @@ class Training:
         resumed_step: The `script_step` of the checkpoint that the trainer has loaded, or 0.
         resumed_delay: The `Progress.delay` that it has recorded, or 0.
         options: Keyword arguments for join(), including the script's `job`, and those of the callback.
-        can_share: The result of can_share_rows(). If False, the trainer keeps its accumulation.
+        can_share: The result of can_share_rows(). If False, the trainer keeps its whole batch.
         trained_later: Parameters that the script may unfreeze and add to an optimizer during training.
     """
 
@@ -104,7 +104,7 @@ class Training:
         self._stops_run: bool = options.pop("stop_run")
         self._may_share_rows: bool = options.pop("share_rows")
         if not (can_share and self._may_share_rows):
-            job = replace(job, accumulation=1)
+            job = replace(job, accumulation=1, divide_rows=False)
         if job.total_steps and not job.start:
             job = replace(job, start={"fraction": min(1.0, resumed_step / job.total_steps), "delay": resumed_delay})
         options["job"] = job
@@ -163,9 +163,24 @@ class Training:
         return min(round(fraction * self.script_steps), last_step)
 
     @property
-    def divides_batch(self) -> bool:
+    def divides_accumulation(self) -> bool:
         """Whether the trainer must take its gradient accumulation from the session."""
-        return self._feed.work.divides_batch
+        return self._feed.work.sizer.divides_accumulation
+
+    @property
+    def may_divide_rows(self) -> bool:
+        """Whether the trainer's loader may yield smaller batches than it would alone."""
+        return self._feed.work.sizer.may_divide_rows
+
+    @property
+    def outlasts_length(self) -> bool:
+        """Whether the loader's current epoch has more batches than its length says, so the trainer must not stop."""
+        return self._feed.outlasts_length
+
+    @property
+    def is_epoch_exhausted(self) -> bool:
+        """Whether the trainer has trained on the last batch of such an epoch."""
+        return self._feed.is_epoch_exhausted
 
     def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
         """Until close(), call `wrapper(original, ...)` in place of one object's method."""

@@ -36,12 +36,15 @@ COMPOSE_ONLY = {ENV_PREFIX + name for name in ("RESULTS", "GPUS", "TORCH_INDEX",
 """Variables that only the Compose files use."""
 _TRAINING_COMMANDS = ("up", "syncer", "learner", "join", "evaluator")
 _NOW_TRL = "fine-tune with `diloco up -- trl sft --config FILE`"
-_REMOVED = {
+_WITH_TRAINER = {
     **dict.fromkeys(("model", "revision", "lora", "lora_alpha", "lora_targets", "columns"), _NOW_TRL),
     **dict.fromkeys(("gradient_accumulation", "gradient_checkpointing"), _NOW_TRL),
     **dict.fromkeys(("eval_data", "eval_sequences", "hold_out"), _NOW_TRL),
     "share_data": "copy the data to each machine",
     "save_state": "the built-in learner keeps no state, and a Trainer keeps its own checkpoints",
+}
+_REMOVED = {name: f"{remedy} (see {FINE_TUNING_PAGE})" for name, remedy in _WITH_TRAINER.items()} | {
+    "compensation": "to keep every batch whole, pass --divide steps (see docs/train/run-length.md)"
 }
 """The options that the training commands had in version 0.8.0, and what to do instead."""
 
@@ -73,7 +76,7 @@ class EnvironmentCommand(SectionedCommand):
 
     def _reject_removed(self, name: str, spelling: str) -> None:
         if name in _REMOVED and self.name in _TRAINING_COMMANDS:
-            raise SettingError(f"{spelling} has been removed; {_REMOVED[name]} (see {FINE_TUNING_PAGE})")
+            raise SettingError(f"{spelling} has been removed; {_REMOVED[name]}")
 
     def invoke(self, ctx: click.Context) -> Any:
         try:

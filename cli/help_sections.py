@@ -31,19 +31,19 @@ COMMON_OPTIONS = {
 """The options that each command's help lists first. Commands that are not named here have no sections."""
 SHORT_HELP = {
     "up": """--via --advertise --host --wait-for --batch-sequences --sequence-length --inner-lr
-        --private-data --sync-every""",
+        --private-data --divide --sync-every""",
 }
 """These commands' `--help` lists only the common options and those named here. `--help-all` lists every option."""
 OPTIONS = {
     "Other machines": "--via --advertise --host --wait-for",
     "Training": """--task --data --init --seed --batch-sequences --sequence-length --inner-lr --inner-optimizer
         --layers --width""",
-    "Your own script": "--private-data --local --join-options --share-model",
+    "Your own script": "--divide --private-data --local --join-options --share-model",
     "Evaluation": "--evaluator --eval-every --eval-device",
     "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap
         --max-lead --gamma""",
     "Merge, outer optimizer and adoption": """--weighting --flatten-gain --outer-lr --outer-momentum --outer-optimizer
-        --adopt --compensation --exclude-outliers""",
+        --adopt --exclude-outliers""",
     "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --lease-seconds
         --save-model --keep-serving --serve-finished --join-timeout --orphan-timeout --notice-seconds""",
     "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",

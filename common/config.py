@@ -110,7 +110,7 @@ AdoptName = Literal["overwrite", "rebase", "hybrid"]
 HYBRID_STEPS = 4
 """With --adopt hybrid, a learner keeps up to this many steps taken since its delta, on top of the merged fragment. With
 more, all are overwritten. Keeping them lowered the loss after one step, and raised it after 16."""
-Compensation = Literal["auto", "passes", "off"]
+Divide = Literal["batch", "steps"]
 InnerOptimizerName = Literal["adamw", "muon"]
 PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
 ALL_LEARNERS = -1
@@ -121,7 +121,7 @@ _PUBLISHED = {
     "exclude_outliers": False,
     "flatten_gain": 0.0,
     "adopt": "overwrite",
-    "compensation": "off",
+    "divide": "steps",
     "outer_lr": 0.7,
     "outer_momentum": 0.9,
 }
@@ -320,11 +320,11 @@ class RunSettings(Settings):
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
     overwrite."""
-    compensation: Compensation = "auto"
-    """How learners that share a job make up for their smaller part of it. passes: divide the steps, hold the peak
-    learning rate for longer, and train extra passes, most of all in a short job. auto: the same, but first divide the
-    gradient accumulation, which keeps the steps and causes more traffic. off: keep the script's batch, passes and
-    schedule."""
+    divide: Divide = "batch"
+    """What learners that share a job divide. batch: each takes every step, on its share of the micro-batches and, if
+    those are too few, of their rows. steps: each keeps whole batches and takes fewer steps, with a later decay of the
+    learning rate. Choose steps for a loss that compares the rows of a batch, for slow links, or for GPUs that small
+    batches would leave idle."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from torch import Tensor
 
 from ..common.config import RunSettings
 from ..common.tensors.fragments import Plan
 from .boundaries import BoundaryHandler
+from .checks.job_checks import JobCheck
 from .checks.model_warnings import ModelWarnings
 from .checks.step_checks import StepChecks
 from .data.feed import Feed
@@ -36,6 +37,7 @@ class AdapterInterface:
         *,
         feed: Feed,
         checks: StepChecks,
+        job_check: JobCheck,
         exchange: ModelExchange,
         boundaries: BoundaryHandler,
         local_state: LocalState,
@@ -46,6 +48,7 @@ class AdapterInterface:
         self.warnings: ModelWarnings = checks.warnings
         self._link = link
         self._checks = checks
+        self._job_check = job_check
         self._exchange = exchange
         self._boundaries = boundaries
         self._local_state = local_state
@@ -92,6 +95,10 @@ class AdapterInterface:
     def tokens(self) -> int:
         """The number of tokens trained on since join()."""
         return self._exchange.counters.now.tokens
+
+    def declare_schedule(self, schedule: Callable[[float], float]) -> None:
+        """Declare the learning rate by completed fraction, after a call to Session.learning_rate() that hid it."""
+        self._job_check.schedule = schedule
 
     def allow_without_optimizer(self, parameters: Collection[Tensor]) -> None:
         """Accept that these parameters require gradients although no optimizer holds them."""

@@ -135,7 +135,7 @@ class BoundaryHandler:
     def mirror_steps(self) -> None:
         """Count the other ranks' steps while this rank is out of data and blocked in DDP's model.join()."""
         for tokens in self._lockstep.mirror():
-            self._recorder.timer.enter(self._link.now(), batch_share=self._link.mailbox.work.batch_share)
+            self._recorder.timer.enter(self._link.now(), batch_share=self._link.mailbox.work.sizer.batch_share)
             self._counters.count(tokens)
             self._recorder.publish()
             self._tape.boundary(self._counters.now, ())
@@ -200,11 +200,9 @@ class BoundaryHandler:
         name = self._link.me.name
         step = self._counters.now.steps
         if self._last_reset_step is not None and step - self._last_reset_step <= FORGIVEN_AFTER_STEPS:
-            is_scaled = self._recorder.scales_lr and self._lockstep.progress(self._link.now()).learners > 1
             raise Diverged(
                 f"{name} has diverged: loss or parameters are not finite at its step {step}, "
                 f"{step - self._last_reset_step} steps after a reset to the global model; lower the inner learning rate"
-                + (", or start the run with --compensation off" if is_scaled else "")
             )
         self._checks.warnings.warn("not_finite", _NOT_FINITE, local_steps=step, loss=self._recorder.losses.value)
         self._is_resetting = True

@@ -64,6 +64,7 @@ from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, moments_of
 from .data import loaders
 from .data.feed import Feed
+from .data.row_division import batch_norms_of, row_limit_of
 from .data.sampler import RunSampler
 from .exchange import ModelExchange
 from .local_state import LocalState
@@ -107,6 +108,10 @@ _LOCAL = "the run does not store {}; save them with your model, and load them wh
 _OUT_OF_MEMORY = (
     "{} ran out of device memory while exchanging a fragment, which takes {}; it has left, and the run "
     "continues. Lower the batch size, or start a run with more --fragments"
+)
+_SMALLER_BATCH = (
+    "This may be caused by the run's first smaller batch: the learners divide each batch, and this one has just been "
+    "given {} rows. If the script needs whole batches, start the run with --divide steps"
 )
 _MAY_NOT_STOP = (
     "this learner may not end the run, so the run continues; end it with `diloco stop {run}`, or grant the permission "
@@ -228,6 +233,7 @@ def join(
     loaded = LoadedWeights(model, entries, in_mesh=mesh is not None)
     provenance = provenance_of(model, loaded.id)
     provenance = replace(provenance, start_fraction=float(job.start_fraction), start_delay=float(job.start_delay))
+    row_limit = row_limit_of(job, model, split.size)
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         target.address,
@@ -237,7 +243,7 @@ def join(
         initial_model=lambda plan: LocalModel(model, plan, tensors.masters),
         provenance=replace(provenance, local=", ".join(patterns), labels=describe_labels(model, all_entries)),
         data_hash=data.hash,
-        script=Script(job, not data.private, None if loss_should_fall is None else bool(loss_should_fall)),
+        script=Script(job, not data.private, None if loss_should_fall is None else bool(loss_should_fall), row_limit),
         share_model=share_model,
         **deployment,
     )
@@ -253,7 +259,7 @@ def join(
     if mesh is None or mesh.rank == 0:
         _report_weights(session, joined, loaded, all_entries)
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
-        announce_length(link.me, link.mailbox.heartbeat, joined.settings, session.adapter.warnings)
+        announce_length(link.me, link.mailbox.heartbeat, session.adapter.warnings)
     if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
         sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
     return session
@@ -383,6 +389,7 @@ class Session:
             setup=Setup(settings=joined.settings, task=joined.task),
         )
         link.mailbox.work.declare(link.me.script.job)
+        link.mailbox.work.sizer.batch_norms = batch_norms_of(local_model.model)
         self._boundaries.start()
         adoption.adopted()
         self._recorder.start()
@@ -392,6 +399,7 @@ class Session:
             joined.settings,
             feed=self._feed,
             checks=self._checks,
+            job_check=self._job_check,
             exchange=self._exchange,
             boundaries=self._boundaries,
             local_state=self._local_state,
@@ -405,6 +413,9 @@ class Session:
         The run divides the data among its learners if `loader` is `Shards`, or a DataLoader of `Shards`, of a map-style
         dataset or of a stream with a fixed order. Any other iterable is read as it is. The loader starts over whenever
         it ends, and the run warns if the learners repeat more rows than the script would alone.
+
+        If there are more learners than micro-batches, a DataLoader that collates rows yields fewer than its
+        `batch_size` at a time, so that each learner still takes every step (see docs/train/run-length.md).
 
         When the loop ends, the model holds the final global weights. If the data ends first, this learner waits for the
         others. On SIGTERM, or if the run is stopped, the loop's body runs to its end, with should_checkpoint() True.
@@ -667,14 +678,14 @@ class Session:
             ```
         """
         self._guard.check("accumulation_steps()")
-        return self._link.mailbox.work.size_step(batch_index)
+        return self._link.mailbox.work.sizer.micro_batches(batch_index)
 
     def learning_rate(self, schedule: Callable[[float], float]) -> float:
         """Return the learning rate for the next step. Call it for every step, even if the script decays by epochs.
 
         The result is `schedule(progress.fraction)`, unless the learners share a job and each takes fewer steps
-        than the script would. The rate then stays at its peak for longer (see docs/train/run-length.md), except with
-        `--compensation off`. A learner that joins mid-run without optimizer state also warms up for 20 steps.
+        than the script would. The rate then stays at its peak for longer (see docs/train/run-length.md). A learner
+        that joins mid-run without optimizer state also warms up for 20 steps.
 
         Args:
             schedule: Maps the completed fraction of training, from 0 to 1, to the rate that the script uses when it
@@ -689,6 +700,7 @@ class Session:
         progress = self.progress
         self._recorder.scales_lr |= progress.learners > 1
         self._job_check.rate_set_at = self.local_steps
+        self._job_check.schedule = schedule
         peak = find_peak(schedule) if progress.delay else 0.0
         return schedule(schedule_fraction(progress, peak)) * self._local_state.ramp
 
@@ -881,6 +893,10 @@ class Session:
             error: The exception that ended training, if any. It determines whether the run reports this learner as
                 stopped, diverged or failed.
         """
+        rows = self._link.mailbox.work.sizer.untried_rows
+        is_script_error = isinstance(error, Exception) and not isinstance(error, DilocoError)
+        if rows is not None and is_script_error and not self._guard.is_closed:
+            _add_note(error, _SMALLER_BATCH.format(rows))
         self._leave(_abort_reason(error))
 
     def __enter__(self) -> Self:
@@ -988,6 +1004,14 @@ class Session:
         log.info("session_closed", learner=self.name, message=why)
         self._guard.abandoned_because = why
         self.abort()
+
+
+def _add_note(error: BaseException | None, note: str) -> None:
+    """Show a note below the error's traceback or, before Python 3.11, in the log."""
+    if add_note := getattr(error, "add_note", None):
+        add_note(note)
+    else:
+        log.warning("smaller_batch_failed", message=note)
 
 
 def _abort_reason(error: BaseException | None) -> str:

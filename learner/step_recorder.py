@@ -48,7 +48,9 @@ class StepRecorder:
         earlier_tokens = self._counters.now.tokens + self._checks.steps.pending.count
         counted = self._checks.begin_call(token_count(tokens, earlier_tokens), now)
         is_finite = self.losses.take(loss)
-        self.timer.enter(now, stepped=counted is not None, batch_share=self._link.mailbox.work.batch_share)
+        sizer = self._link.mailbox.work.sizer
+        stepped = counted is not None
+        self.timer.enter(now, stepped=stepped, batch_share=sizer.batch_share, divides_rows=sizer.has_divided_rows)
         return Step(counted, is_finite)
 
     def end_call(self) -> None:

@@ -71,7 +71,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     if outliers:
         advice = f"but first see the warning about {first_names(outliers)}, which may be the cause"
     else:
-        advice = "the run has adapted the rate's schedule to several learners, and `--compensation off` prevents that"
+        advice = "the learners took fewer steps than the script, so the run held the peak rate for longer"
     return verdict._replace(alert=replace(verdict.alert, message=f"{verdict.alert.message}; {advice}"))
 
 

@@ -193,7 +193,7 @@ class Task(ABC):
             optimizers: The result of `optimizers`.
             batch: The step's batch, on the CPU.
             fraction: The completed fraction of the run's global steps, from 0 to 1. With --epochs, it is that of the
-                learning rate's decay, which --compensation delays.
+                learning rate's decay, which the run may delay.
             local_step: The learner's own step count, from 0.
             warm_up_steps: The length of the learning rate's warm-up.
 

@@ -57,8 +57,6 @@ class Corpus(Record, frozen=True, omit_defaults=True):
     """Fingerprints of the first items of evenly spaced shards; empty if they cannot be compared."""
     skipped_rows: Count = 0
     """The rows of each endless shard that come before its first position, because a checkpoint has trained on them."""
-    may_repeat: bool = True
-    """False if the script limits its passes, so that the run must not plan extra ones."""
 
     @property
     def stride(self) -> int:

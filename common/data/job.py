@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from numbers import Integral, Real
+from typing import Any
 
 from ..config import MAX_ACCUMULATION_STEPS, MAX_DATASET_SIZE, MAX_STEPS
 from ..errors import SettingError
@@ -15,8 +16,8 @@ from ..errors import SettingError
 class Job:
     """Describes the training that a script does when it runs alone. Pass it to join().
 
-    The learners of a run share the job, so that more of them finish it sooner (see docs/train/run-length.md). Each
-    takes all of the steps only under `--steps`, with private data, or if a short job has no accumulation to divide.
+    The learners of a run share the job, so that more of them finish it sooner (see docs/train/run-length.md). They
+    keep its steps, and divide the micro-batches of each step or, if those are too few, their rows.
 
     Args:
         steps: The number of optimizer steps.
@@ -24,10 +25,12 @@ class Job:
             else `dataset_size` and `batch_size`.
         dataset_size: The rows in one epoch: those of the training set, unless a sampler draws more or fewer. The run
             needs it, with `batch_size`, to divide a map-style dataset. Sites with private data are weighted by it.
-        batch_size: The rows in one optimizer step, over all of the script's ranks and micro-batches. For a stream, it
-            is needed only if it differs between learners, and may then be in tokens.
+        batch_size: The rows in one optimizer step, over all of the script's ranks and micro-batches. Without it, the
+            learners cannot divide the rows of a micro-batch. For a stream of ready-made batches, it may be in tokens.
         accumulation: The micro-batches in one optimizer step. The loop must take their actual number from
             Session.steps() or Session.accumulation_steps(), because learners divide them.
+        divide_rows: Whether a learner may get micro-batches with fewer rows than the loader's `batch_size`. Pass False
+            if the loss compares the rows of a batch, as with in-batch negatives, or if the script needs their number.
         start: If the model was loaded from a checkpoint of this job: the `session.progress.state_dict()` that was saved
             with it, or else the completed fraction, from 0 to 1. A new run that takes this learner's weights trains
             only the rest. A run that has a model keeps its own progress.
@@ -47,6 +50,7 @@ class Job:
     dataset_size: int | None = None
     batch_size: float | None = None
     accumulation: int = 1
+    divide_rows: bool = True
     start: Mapping[str, float] | float = 0.0
 
     def __post_init__(self) -> None:
@@ -75,7 +79,13 @@ class Job:
                 f"{self.start!r}; divide the checkpoint's step by the script's number of steps"
             )
         # The run compares these between learners, and NumPy's numbers cannot be sent.
-        for name, kind in ("steps", math.ceil), ("dataset_size", math.ceil), ("accumulation", int):
+        kinds: dict[str, Callable[[Any], int]] = {
+            "steps": math.ceil,
+            "dataset_size": math.ceil,
+            "accumulation": int,
+            "divide_rows": bool,
+        }
+        for name, kind in kinds.items():
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, kind(value))
 

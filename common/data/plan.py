@@ -1,59 +1,61 @@
-"""The rules by which several learners share a job, and make up for their smaller parts (docs/train/run-length.md).
+"""How several learners share one job (docs/train/run-length.md). These rules are not part of arXiv 2604.21428.
 
-Each of M learners trains on 1 / M of the rows, in smaller steps or in fewer. They divide the gradient accumulation
-first, which keeps the script's global batch and schedule. The factor that is left is the *step divisor*, for which
-extra passes and a later decay compensate. For example, eight learners divide an accumulation of 2 by two, and have a
-step divisor of four. If that leaves too few steps, they make more passes.
+The learners keep the script's steps, batch, passes and schedule, and divide the rows of each step by their speeds. They
+divide whole micro-batches first. If there are more learners than micro-batches, each gets a micro-batch with fewer
+rows.
 
-These rules are not part of arXiv 2604.21428.
+If a batch cannot be divided far enough, their steps together have more rows than the script's. That ratio is the *step
+divisor*, because each then takes that many times fewer steps. For example, four learners that cannot go below half of
+a batch have a step divisor of two. The learning rate then decays later, to make up for the missing steps.
 """
 
 from __future__ import annotations
 
 import math
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from ..config import ENDLESS_STEPS, MAX_DATASET_SIZE, Compensation
+from ..config import ENDLESS_STEPS, MAX_DATASET_SIZE, Divide
 from ..schema import MAX_COUNT, Amount, Count, PositiveCount, Proportion, Record
 from .job import Job, round_up, table_size
 
 AHEAD_FRACTION = 0.05
 """A checkpoint may be ahead of the run by this part of the job without a warning, since learners estimate progress."""
-FREE_DIVISOR = 2
-EPOCH_FACTOR_EXPONENT = 2 / 3
-"""The script's epochs are multiplied by (step divisor / FREE_DIVISOR) ** EPOCH_FACTOR_EXPONENT. Up to FREE_DIVISOR,
-none are added, because holding the peak learning rate is enough. The exponent is below 1, so that every added learner
-still shortens the run. FREE_DIVISOR is also the most by which the rate's decay is sped up."""
-MAX_LEARNERS = 8
-"""Cap on the number of learners for which --compensation adds passes."""
+MIN_BATCH_NORM_ROWS = 16
+"""The fewest rows per rank to which a batch is divided while batch norm layers are in training mode. Halving a batch of
+16 raised the loss of such a model by 3%, and halving one of 8 by 9%."""
+MAX_DECAY_SPEEDUP = 2
 SHORT_JOB_STEPS = 500
-"""A job with a length in steps keeps all of them if it has up to this many, so only its batch can be divided. The
-choice of the sync interval also treats such a run as short (syncer/rounds/interval.py)."""
-FLOOR_FRACTION = 2 / 3
-FLOOR_STEPS = 250
-"""Each learner takes at least FLOOR_FRACTION of the script's steps, or FLOOR_STEPS if that is fewer. With half of its
-120 steps, a LoRA job made only three quarters of its progress."""
-FLOOR_MAX_FACTOR = 2.4
-FLOOR_MAX_PASSES = 4
-"""Repeated rows can overfit, so the floor extends the epochs at most this many times, and to at most this many passes.
-That is just enough for four learners and one epoch, or two learners and the Trainer's default of three."""
-FEW_STEPS = 100
+"""A job with up to this many steps needs all of them. If its length is given in steps, it keeps them even if its batch
+cannot be divided. The choice of the sync interval also treats such a run as short (syncer/rounds/interval.py)."""
 FEW_CYCLES = 5
-"""A job gets a warning if those limits leave it FEW_STEPS steps per learner, or if it has fewer than FEW_CYCLES cycles.
-Such jobs have ended worse than on one machine."""
-SHORT_JOB_ADVICE = "compare the two, and see docs/train/run-length.md#short-jobs"
-ENOUGH_FRACTION = 0.55
-"""A learner that takes this fraction of its script's steps gets no warning about having too few."""
+"""A job gets a warning if its whole model is merged fewer times. Such jobs have ended worse than on one machine."""
 MOST_STEPS = 0.85
 """With this fraction of its script's steps, a learner hardly cuts the script's counters and schedule short."""
 
+LimitReason = Literal["rows", "batch_norm", "script", "batch_size", "option"]
+LIMIT_REASONS: dict[LimitReason, str] = {
+    "rows": "a batch has fewer rows than there are learners",
+    "batch_norm": f"batch norm needs {MIN_BATCH_NORM_ROWS} rows per rank",
+    "script": "the script's loader or loss needs whole batches",
+    "batch_size": "the Job has no batch_size",
+    "option": "--divide steps keeps every batch whole",
+}
+
+
+class RowLimit(Record, frozen=True, kw_only=True):
+    """The smallest fraction of a micro-batch's rows that a learner can train on, and why it cannot take fewer."""
+
+    fraction: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    reason: LimitReason = "script"
+
 
 class SharedJob(Record, frozen=True):
-    """The work that the learners divide among themselves, before --compensation adds any.
+    """The work that the learners divide among themselves.
 
-    Work is measured in positions of the job's table or, if it has none, in steps of the first learner's script.
+    Work is measured in positions of the job's map-style dataset (its *table*) or, if it has none, in optimizer steps of
+    the first learner's script.
     """
 
     steps: PositiveCount
@@ -68,6 +70,7 @@ class SharedJob(Record, frozen=True):
     """The first learner's `Job.batch_size`, or 0 if it is unknown."""
     accumulation: PositiveCount = 1
     """The micro-batches per step that the learners divide among themselves; 1 if each keeps its whole batch."""
+    row_limit: RowLimit = RowLimit()
     keeps_steps: bool = False
     """Whether the learners take `steps` steps however many they are, on more rows if necessary."""
     start_fraction: Proportion = 0.0
@@ -76,18 +79,20 @@ class SharedJob(Record, frozen=True):
     """By how much the schedule lagged `start_fraction` when the checkpoint was saved."""
 
     @classmethod
-    def of(cls, job: Job, compensation: Compensation) -> SharedJob | None:
+    def of(cls, job: Job, divide: Divide, row_limit: RowLimit) -> SharedJob | None:
         """Return the work that learners with this job and common data share, or None if each takes all of its steps."""
         steps = job.total_steps
         is_in_epochs = job.epochs is not None
-        accumulation = job.accumulation if compensation == "auto" else 1
+        accumulation = job.accumulation
+        if divide == "steps":
+            accumulation = 1
+            row_limit = RowLimit(reason="option")
         keeps_steps = steps <= SHORT_JOB_STEPS and not is_in_epochs
         epochs = steps * job.epochs_per_step
 
         has_length = 0 < steps < ENDLESS_STEPS or (is_in_epochs and epochs > 0)
-        may_share = is_in_epochs or compensation != "off"
-        can_end_sooner = accumulation > 1 or not keeps_steps
-        if not (has_length and may_share and can_end_sooner):
+        can_end_sooner = accumulation > 1 or row_limit.fraction < 1 or not keeps_steps
+        if not (has_length and can_end_sooner):
             return None
         size = table_size(job.dataset_size or 0, job.epochs_per_step)
         has_table = 0 < epochs * size <= MAX_DATASET_SIZE
@@ -99,6 +104,7 @@ class SharedJob(Record, frozen=True):
             table_size=size if has_table else 0,
             batch_size=float(job.batch_size or 0),
             accumulation=accumulation,
+            row_limit=row_limit,
             keeps_steps=keeps_steps,
         )
 
@@ -124,46 +130,27 @@ class SharedJob(Record, frozen=True):
         """Convert work into completed optimizer steps of the job."""
         return math.floor(work * self.steps / self.total + 1e-6)
 
-    def epoch_factor(self, step_divisor: float, compensation: Compensation) -> float:
-        """Return the factor by which to extend the epochs, if the steps would otherwise be divided by `step_divisor`.
-
-        >>> [round(SharedJob(1000).epoch_factor(divisor, "auto"), 2) for divisor in (1, 2, 3, 4, 8, 16)]
-        [1.0, 1.0, 1.31, 1.59, 2.52, 2.52]
-        >>> [round(SharedJob(100).epoch_factor(divisor, "auto"), 2) for divisor in (1, 2, 3, 4, 8, 16)]
-        [1.0, 1.33, 2.0, 2.4, 2.52, 2.52]
-        """
-        if self.keeps_steps:
-            return max(1.0, step_divisor)
-        if compensation == "off":
-            return 1.0
-        usual = math.pow(min(step_divisor, MAX_LEARNERS) / FREE_DIVISOR, EPOCH_FACTOR_EXPONENT)
-        for_floor = step_divisor * min(FLOOR_FRACTION, FLOOR_STEPS / self.steps)
-        floor_limit = min(FLOOR_MAX_FACTOR, FLOOR_MAX_PASSES / self.epochs)
-        return max(1.0, usual, min(for_floor, floor_limit))
-
-    def are_too_few(self, steps: int) -> bool:
-        """Return whether this many steps per learner are likely to give a worse model than the script alone."""
-        script_steps = (1 - self.start_fraction) * self.steps
-        return steps <= FEW_STEPS and steps < ENOUGH_FRACTION * script_steps
+    def divides_rows(self, learners: int) -> bool:
+        """Return whether this many learners get micro-batches with fewer rows than the script's."""
+        return learners > self.accumulation and self.row_limit.fraction < 1
 
     def step_divisor(self, learners: int) -> float:
-        """Return the global batch of this many equally fast learners, as a multiple of the script's batch."""
+        """Return the rows in one step of this many equally fast learners, as a multiple of the script's batch."""
+        if learners > self.accumulation:
+            return max(1.0, learners * self.row_limit.fraction / self.accumulation)
         return learners * whole_micro_batches(self.accumulation / learners) / self.accumulation
 
-    def global_steps(self, learners: int, compensation: Compensation) -> int:
+    def global_steps(self, learners: int) -> int:
         """Return the run's length in global steps, if this many equally fast learners share the job."""
         divisor = self.step_divisor(learners)
-        return round_up(self.steps * self.epoch_factor(divisor, compensation) / divisor)
+        return round_up(self.steps / (min(1.0, divisor) if self.keeps_steps else divisor))
 
-    def describe(self, learners: int, compensation: Compensation) -> str:
-        """Describe the run's length for the user, if this many learners share this job."""
+    def describe(self, learners: int) -> str:
+        """Describe the run's plan for the user, if this many learners share this job."""
         work = f"{self.steps} steps"
         if self.has_epochs:
             work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({work})"
-        steps = self.global_steps(learners, compensation)
-        epoch_factor = self.epoch_factor(self.step_divisor(learners), compensation)
-        divides_batch = self.accumulation > 1
-        divides_steps = steps < MOST_STEPS * self.steps
+        steps = self.global_steps(learners)
         if learners == 1:
             text = f"the run has {work}, which any learners that join will share"
         elif self.start_fraction:
@@ -171,39 +158,35 @@ class SharedJob(Record, frozen=True):
             text = f"{learners} learners share the rest of {work}, about {steps_left} steps each"
         else:
             text = f"{learners} learners share {work}, about {steps} steps each"
-            if divides_steps:
-                text += f", so a counter such as global_step ends near {steps}"
-        if divides_batch:
+
+        sharers = max(2, learners)
+        if self.divides_rows(sharers):
             text += (
-                f"; they divide each step's batch by their speeds, into at most {self.accumulation} parts "
-                "(--compensation passes keeps it whole)"
+                "; they divide the rows of each batch, so if your loss compares a batch's rows, or needs their number, "
+                "pass --divide steps"
             )
-        if self.keeps_steps:
-            return f"{text}; more than {self.accumulation} learners train on more data, but end no sooner"
-        if compensation != "off" and (divides_steps or not divides_batch):
-            text += "; to make up for the fewer steps, the learning rate then decays later"
-            if epoch_factor > 1 and not self.has_epochs:
-                text += f", and they train on up to {epoch_factor:.3g} times the script's data if there is enough"
-            elif epoch_factor > 1:
-                text += (
-                    f", and they make up to {epoch_factor * self.epochs:.3g} passes over the data, which takes longer "
-                    "and can overfit"
-                )
-            text += " (--compensation off prevents that)"
-        if self.are_too_few(steps):
-            text += f"; so few steps can end worse than on one machine, so {SHORT_JOB_ADVICE}"
+        elif self.accumulation > 1:
+            text += (
+                f"; they divide each step's {self.accumulation} micro-batches by their speeds (--divide steps keeps "
+                "them together)"
+            )
+        if sharers > self.accumulation and self.step_divisor(sharers) > 1:
+            reason = LIMIT_REASONS[self.row_limit.reason]
+            if self.keeps_steps:
+                return f"{text}. Because {reason}, they keep this short job's steps by training on more data"
+            text += f". Because {reason}, each takes fewer steps than the script, and the learning rate decays later"
         return text
 
 
 class JobState(Record, frozen=True):
-    """How far the learners are through their shared job, and how --compensation adjusts the training for now."""
+    """How far the learners are through their shared job."""
 
     done: Amount
-    """Completed work, out of `SharedJob.total`. If the epochs are extended 1.5 times, 3 rows count as 2."""
+    """Completed work, out of `SharedJob.total`."""
     learners: Annotated[float, Meta(ge=1, le=1e15)]
-    """The effective number of learners for which the learning rate is scaled; 1 if they keep the script's steps."""
+    """The effective number of learners for which the decay is delayed; 1 if they keep the script's steps."""
     epoch_factor: Annotated[float, Meta(ge=1, le=1e15)]
-    """The factor by which --compensation currently extends the script's epochs: at 1.5, two epochs become three."""
+    """The rows that currently count as one. It is above 1 only if a job `keeps_steps` that it cannot divide."""
 
 
 class JobShare(Record, frozen=True):
@@ -212,11 +195,13 @@ class JobShare(Record, frozen=True):
     speedup: Annotated[float, Meta(ge=1, le=MAX_COUNT)]
     """The rows per second of all learners together, divided by those of this learner."""
     batch_fraction: Proportion
-    """This learner's part of the global batch. Unlike `speedup`, it allows for learners that are not timed yet."""
+    """This learner's part of the script's batch. Unlike `speedup`, it allows for learners that are not timed yet."""
     counted_steps: Amount
     """This learner's steps that `JobState.done` includes."""
     last_step: Amount
-    """The step after which this learner has done its part, unless it reads the job's table, whose lease tells that."""
+    """This learner's last step. Unused with a map-style dataset, where it stops when its leased rows run out."""
+    divides_rows: bool = False
+    """Whether there are more learners than micro-batches, so that this one may get micro-batches with fewer rows."""
 
 
 def whole_micro_batches(exact: float) -> int:
@@ -234,7 +219,7 @@ def decay_delay(fraction: float, learners: float, start_fraction: float, start_d
     if fraction == 1 or start_fraction == 1:
         return 0.0
     # The delay shrinks to 0 at the end. A checkpoint's stays in force, even if fewer learners continue from it.
-    own_slope = min(learners, FREE_DIVISOR) - 1
+    own_slope = min(learners, MAX_DECAY_SPEEDUP) - 1
     inherited_slope = start_delay / (1 - start_fraction)
     usual = max(own_slope, inherited_slope) * (1 - fraction)
     # A run that starts from a checkpoint never goes back beyond its rate, which would undo its decay.

@@ -17,7 +17,7 @@ from ..config import (
 )
 from ..data.corpus import DataReport, LearnerAssignment
 from ..data.job import Job
-from ..data.plan import JobState, SharedJob
+from ..data.plan import JobState, RowLimit, SharedJob
 from ..hardware import Hardware
 from ..model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..schema import (
@@ -321,6 +321,7 @@ class Hello(Identified, kind="hello"):
     provenance: Provenance = Provenance()
     job: Job = Job()
     """What the sender's script does alone. Its `start` is in `provenance` instead, which is stored with the weights."""
+    row_limit: RowLimit = RowLimit()
     shared_data: bool = True
     loss_should_fall: bool | None = None
     """Whether a lower training loss means a better model; None if unknown."""

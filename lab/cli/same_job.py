@@ -32,10 +32,11 @@ _out_option = click.option(
     "--seed", "seeds", type=click.IntRange(0), multiple=True, default=(2, 3, 4), show_default=True, help="Repeatable."
 )
 @click.option(
-    "--data", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Text for the GPT and LSTM jobs."
+    "--data", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Text for the GPT, LSTM and norm jobs."
 )
 @_out_option
 @click.option("--half", is_flag=True, help="Add a control: one trainer that uses half of each batch.")
+@click.option("--divide-steps", is_flag=True, help="Also train with --divide steps.")
 def same_job(
     names: tuple[str, ...],
     learners: tuple[int, ...],
@@ -44,6 +45,7 @@ def same_job(
     out: Path,
     *,
     half: bool,
+    divide_steps: bool,
 ) -> None:
     """Compare the final loss of one epoch on one machine, and shared by several learners.
 
@@ -58,14 +60,16 @@ def same_job(
 
     if unknown := set(names) - JOBS.keys():
         raise SettingError(f"there is no job named {min(unknown)}; choose from {', '.join(JOBS)}")
-    if data is None and any(name.startswith(("gpt", "lstm")) for name in names or JOBS):
-        raise SettingError("the GPT and LSTM jobs need a text file; pass --data, or name other jobs")
+    if data is None and any(name.startswith(("gpt", "lstm", "norm")) for name in names or JOBS):
+        raise SettingError("the GPT, LSTM and norm jobs need a text file; pass --data, or name other jobs")
     trials = []
     for seed, name in product(seeds, names or JOBS):
         trials.append(Trial(name, "alone", 1, seed))
         if half:
             trials.append(Trial(name, "half", 1, seed))
         trials += [Trial(name, "default", count, seed) for count in learners]
+        if divide_steps:
+            trials += [Trial(name, "steps", count, seed) for count in learners]
     echo(improvement_table(_train_missing(trials, out / "same-job.jsonl", data)))
 
 

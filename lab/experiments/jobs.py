@@ -17,7 +17,7 @@ from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.recipes.task import Batch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, mse_loss, normalize
 
 from .pretraining_recipe import ADAM_BETAS, MuonWithAdamW, Transformer, text_windows, warmup_stable_decay
 from .workloads import ImageClassification
@@ -31,17 +31,18 @@ SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SECTIONS, SUMMARY_TOKENS = 32, 14
 
 
+def loss_of(model: nn.Module, batch: Batch) -> Tensor:
+    output = model(*batch[:-1])
+    return cross_entropy(getattr(output, "logits", output).flatten(0, -2), batch[-1].flatten())
+
+
 class Problem(NamedTuple):
     """A model with its data. The last tensor of a batch holds the targets, and the others are the model's inputs."""
 
     model: nn.Module
     train: Batch
     held_out: Batch
-
-
-def loss_of(model: nn.Module, batch: Batch) -> Tensor:
-    output = model(*batch[:-1])
-    return cross_entropy(getattr(output, "logits", output).flatten(0, -2), batch[-1].flatten())
+    loss: Callable[[nn.Module, Batch], Tensor] = loss_of
 
 
 def linear(fraction: float) -> float:
@@ -214,6 +215,59 @@ def _noisy(rows: int, _text: Path | None) -> Problem:
     return _split(model, (inputs, labels.long()), held_out)
 
 
+def _regression(rows: int, _text: Path | None) -> Problem:
+    """The model of the README's example, which is still improving fast when its job ends."""
+    held_out = 4000
+    inputs = torch.randn(held_out + rows, 16, device="cpu")
+    model = nn.Sequential(nn.Linear(16, 512), nn.ReLU(), nn.Linear(512, 1))
+    problem = _split(model, (inputs, inputs.square().sum(1, keepdim=True)), held_out)
+    return problem._replace(loss=lambda model, batch: mse_loss(model(batch[0]), batch[1]))
+
+
+def _cnn(rows: int, text: Path | None) -> Problem:
+    """Convolutions and a wide dense layer, without normalization."""
+    problem = _resnet(rows, text)
+    convolutions = nn.Conv2d(1, 8, 3), nn.ReLU(), nn.Conv2d(8, 16, 3), nn.ReLU(), nn.MaxPool2d(2)
+    model = nn.Sequential(*convolutions, nn.Flatten(), nn.LazyLinear(64), nn.ReLU(), nn.Linear(64, 10))
+    model(problem.train[0][:1])
+    return problem._replace(model=model)
+
+
+def _contrastive(rows: int, _text: Path | None) -> Problem:
+    """Two towers with in-batch negatives, whose loss depends on the size of the batch."""
+    held_out = 4000
+    latents = torch.randn(held_out + rows, 24, device="cpu")
+    projections = torch.randn(2, 24, 64, device="cpu") / 3
+    views = tuple(
+        torch.tanh(latents @ each) + 0.7 * torch.randn(len(latents), 64, device="cpu") for each in projections
+    )
+    towers = nn.ModuleList(nn.Sequential(nn.Linear(64, 128), nn.GELU(), nn.Linear(128, 32)) for _ in views)
+
+    def loss(model: Any, batch: Batch) -> Tensor:
+        first, second = (normalize(tower(view)) for tower, view in zip(model, batch, strict=True))
+        return cross_entropy(20 * first @ second.T, torch.arange(len(first), device="cpu"))
+
+    return _split(towers, views, held_out)._replace(loss=loss)
+
+
+def _batch_norm(rows: int, text: Path | None) -> Problem:
+    """Predict the next character with dense layers and batch norm."""
+    if text is None:
+        raise SettingError("the norm jobs need a text file, such as Tiny Shakespeare; pass --data")
+    held_out = 8000
+    context = 6
+    characters = torch.frombuffer(bytearray(text.read_bytes()), dtype=torch.uint8).long() % 128
+    starts = torch.randperm(len(characters) - context - 1, device="cpu")[: held_out + rows]
+    windows = characters[starts[:, None] + torch.arange(context + 1, device="cpu")]
+    model = nn.Sequential(
+        *(nn.Embedding(128, 16), nn.Flatten()),
+        *(nn.Linear(16 * context, 128), nn.BatchNorm1d(128), nn.GELU()),
+        *(nn.Linear(128, 128), nn.BatchNorm1d(128), nn.GELU()),
+        nn.Linear(128, 128),
+    )
+    return _split(model, (windows[:, :context], windows[:, context]), held_out)
+
+
 def _pretraining(rows: int, _text: Path | None, *, width: int = 64) -> Problem:
     """Predict the next byte of Python's standard library. No row is repeated."""
     held_out = 4000
@@ -266,6 +320,14 @@ JOBS = {
     "minilm-3-epochs": replace(_MINILM, steps=120, batch_size=32, lr=4e-4, epochs=3),
     "noisy-3-epochs": TrainingJob(_noisy, steps=300, batch_size=8, lr=6e-4, epochs=3),
     "noisy-1-epoch": TrainingJob(_noisy, steps=200, batch_size=8, lr=3e-3),
+    # Like most scripts in plain PyTorch, these loop over epochs without accumulation.
+    "regression": TrainingJob(_regression, 400, 512, 1e-2, epochs=50),
+    "cnn-adam": TrainingJob(_cnn, 800, 32, 1e-3, lambda _: 1.0, epochs=4),
+    "cnn-sgd": TrainingJob(_cnn, 800, 32, 0.02, lambda _: 1.0, partial(torch.optim.SGD, momentum=0.9), epochs=4),
+    "cnn-adadelta": TrainingJob(_cnn, 600, 64, 1.0, lambda done: 0.7 ** int(6 * done), torch.optim.Adadelta, epochs=6),
+    # A smaller batch changes the loss of these.
+    "contrastive": TrainingJob(_contrastive, 600, 32, 2e-3),
+    **{f"norm-{rows}": TrainingJob(_batch_norm, 800, rows, 3e-3) for rows in (8, 16, 32)},
 }
 JOBS |= {
     f"{name}-no-accumulation": replace(job, accumulation_steps=1)

@@ -66,7 +66,7 @@ _HASHED_IF_SET = (
     "weighting",
     "exclude_outliers",
     "flatten_gain",
-    "compensation",
+    "divide",
     "shares_job",
     "start_step",
     "epochs",

@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from itertools import count, islice
 from pathlib import Path
 from random import Random
 from statistics import fmean
@@ -21,6 +20,7 @@ from typing import Any, Literal, NamedTuple
 import torch
 from decoupled_diloco.common.config import SHORTEST, RunSettings, SyncerConfig
 from decoupled_diloco.common.data.job import Job
+from decoupled_diloco.learner.data.row_division import row_limit_of
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.state.identity import Identity, Script
@@ -29,18 +29,19 @@ from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from torch import nn
-from torch.utils.data import BatchSampler, RandomSampler
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
 from ..simulator.learners import incarnation_of
 from ..simulator.network import TERM, NetworkPath, VirtualNetwork
 from ..simulator.scripts import ScriptedLearner
-from .jobs import Problem, TrainingJob, loss_of
+from .jobs import Problem, TrainingJob
 
-Method = Literal["alone", "half", "control", "default", "shortest", "momentum"]
+Method = Literal["alone", "half", "control", "default", "steps", "shortest", "momentum"]
 """alone: the script without a run. half: the same with half of each batch, which is the work of one of two learners.
 control: one machine with the rows of one learner, and a batch size of its own. The others are runs with `SETTINGS`."""
 SETTINGS: Mapping[Method, Mapping[str, Any]] = {
     "default": {},
+    "steps": {"divide": "steps"},
     "shortest": {"sync_every": SHORTEST},
     "momentum": {"outer_lr": 0.7, "outer_momentum": 0.4},
 }
@@ -96,7 +97,7 @@ def held_out_loss(problem: Problem) -> float:
     problem.model.eval()
     with torch.no_grad():
         batches = zip(*(torch.split(each, EVALUATION_BATCH) for each in problem.held_out), strict=True)
-        total = sum(float(loss_of(problem.model, batch)) * len(batch[0]) for batch in batches)
+        total = sum(float(problem.loss(problem.model, batch)) * len(batch[0]) for batch in batches)
     return round(total / len(problem.held_out[0]), 4)
 
 
@@ -105,7 +106,7 @@ def optimizer_for(job: TrainingJob, model: nn.Module) -> torch.optim.Optimizer:
 
 
 def train_step(problem: Problem, optimizer: torch.optim.Optimizer, rows: list[int], lr: float) -> float:
-    loss = loss_of(problem.model, tuple(each[rows] for each in problem.train))
+    loss = problem.loss(problem.model, tuple(each[rows] for each in problem.train))
     torch.autograd.backward(loss)
     nn.utils.clip_grad_norm_(problem.model.parameters(), 1.0, foreach=True)
     for group in optimizer.param_groups:
@@ -127,17 +128,15 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
     dataset = problem.train[0]
 
     def script(optimizer: torch.optim.Optimizer, me: ScriptedLearner) -> None:
-        session, jitter = me.session, Random(me.session.data_seed)
-        sampler = session.sampler(dataset)
-        order, micro_batch = (row for _ in count() for row in sampler), job.batch_size // job.accumulation_steps
-        while True:
-            micro_batches = session.accumulation_steps()
-            rows = list(islice(order, micro_batches * micro_batch))  # one pass gives the same gradient, sooner
+        session = me.session
+        jitter = Random(session.data_seed)
+        micro_batch = job.batch_size // job.accumulation_steps
+        row_numbers: Any = range(len(dataset))
+        for micro_batches in session.steps(DataLoader(row_numbers, micro_batch, shuffle=True)):
+            rows = torch.cat(micro_batches).tolist()  # one pass gives the same gradient, sooner
             loss = train_step(problem._replace(model=me.model), optimizer, rows, session.learning_rate(job.rate))
-            me.spend(micro_batches * MICRO_BATCH_SECONDS * (1 + jitter.uniform(-STEP_JITTER, STEP_JITTER)))
-            if not session.step(tokens=len(rows), loss=loss):
-                break
-        session.finish()
+            me.spend(len(rows) / micro_batch * MICRO_BATCH_SECONDS * (1 + jitter.uniform(-STEP_JITTER, STEP_JITTER)))
+            session.step(tokens=len(rows), loss=loss)
 
     settings, layout = RunSettings(seed=trial.seed, **SETTINGS[trial.method]), layout_of(problem.model)
     plan = plan_for(layout, settings)
@@ -151,11 +150,12 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
     declared = Job(
         epochs=job.epochs, dataset_size=len(dataset), batch_size=job.batch_size, accumulation=job.accumulation_steps
     )
+    script_info = Script(declared, row_limit=row_limit_of(declared, problem.model, ranks=1))
     learners = []
     for number in range(trial.learners):
         name, model = f"learner-{number + 1}", copy.deepcopy(problem.model) if number else problem.model
         incarnation, optimizer = incarnation_of(trial.seed, name, 1), optimizer_for(job, model)
-        me = Identity(run=settings.run, name=name, incarnation=incarnation, layout=layout, script=Script(declared))
+        me = Identity(run=settings.run, name=name, incarnation=incarnation, layout=layout, script=script_info)
         learners.append(ScriptedLearner(network, me, partial(script, optimizer), model, optimizer))
         network.at(0.0, learners[-1].link.start)
     network.run()
@@ -186,8 +186,9 @@ def improvement_table(results: Mapping[Trial, Result]) -> str:
     runs: defaultdict[tuple[str, int], list[tuple[float, ...]]] = defaultdict(list)
     for trial, result in results.items():
         alone = results.get(trial._replace(method="alone", learners=1))
-        if trial.method in ("default", "half") and alone is not None and alone.initial_loss and result.rows:
-            runs[trial.job, trial.learners].append((alone.initial_loss, alone.loss, result.loss, result.rows))
+        if trial.method in ("default", "steps", "half") and alone is not None and alone.initial_loss and result.rows:
+            job = f"{trial.job}, --divide steps" if trial.method == "steps" else trial.job
+            runs[job, trial.learners].append((alone.initial_loss, alone.loss, result.loss, result.rows))
     lines = [
         "| Job | Learners | Seeds | Before | Alone | Final | Improvement | Rows of the busiest |",
         "|---|---|---|---|---|---|---|---|",

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from ...common.config import ENDLESS_STEPS, RunSettings
 from ...common.data.job import Job
-from ...common.data.plan import MOST_STEPS, SharedJob, describe_steps
+from ...common.data.plan import LIMIT_REASONS, MOST_STEPS, SHORT_JOB_STEPS, SharedJob, describe_steps
 from ...common.durations import format_duration
 from ...common.log import get_logger
 from ...common.net.messages import SyncerHeartbeat
@@ -21,9 +22,13 @@ STALE_STEPS = 4
 _NOT_SCALED = (
     "the learning rate does not follow the run. Each learner takes only part of the script's steps, so a schedule that "
     "counts its own steps or epochs is cut off before it has decayed, and the model can be worse than one machine's. "
-    "Call session.learning_rate() for every step. If the rate is constant, keep the script's steps instead: accumulate "
-    "smaller micro-batches, which the learners divide, or use --steps {}"
+    "Call session.learning_rate() for every step. If the rate is constant, keep the script's steps instead: read a "
+    "DataLoader through session.steps(), accumulate smaller micro-batches, or use --steps {}"
 )
+_FEWER_STEPS = (
+    "each of {learners} learners takes only about {steps} of the script's {script_steps} steps, because {why}"
+)
+_REMEDIES = "keep the steps with gradient accumulation, which the learners divide, or train for more epochs"
 _MISCOUNTED = (
     "the job implies {:.4g} rows per step, but the loader draws a very different number, so the run's length and its "
     "passes are wrong; the job's batch_size must be the rows of one optimizer step, over all ranks and micro-batches"
@@ -31,33 +36,71 @@ _MISCOUNTED = (
 
 
 class JobCheck:
-    """Warns, once each, if a script's learning rate does not follow a shared job, or its batch is not the declared one.
+    """Warns, once each, if a script loses steps or its schedule in a shared job, or has another batch than it declared.
 
     Attributes:
         rate_set_at: The learner's step count when the script last called Session.learning_rate().
+        schedule: The script's learning rate by completed fraction, if it is known.
     """
 
     def __init__(self, warnings: ModelWarnings, *, is_first_rank: bool) -> None:
         self.rate_set_at = 0
+        self.schedule: Callable[[float], float] | None = None
         self._warnings = warnings
         self._checks_count = is_first_rank
         self._checks_rate = is_first_rank
+        self._checks_steps = is_first_rank
+        self._checked_learners = 1
 
     def check(self, work: LearnerProgress, steps: int) -> None:
         """Log any warnings that are due. Call it after each step, with this learner's step count."""
         if self._checks_count and work.is_miscounted:
             self._checks_count = False
             self._warnings.warn("rows_miscounted", _MISCOUNTED.format(work.step_work))
-        job, _, share, _ = work.schedule
-        if job is None or share is None or not (self._checks_rate and work.has_peers and steps > STALE_STEPS):
+        job = work.schedule.job
+        share = work.schedule.share
+        if job is None or share is None or job.keeps_steps or not (work.has_peers and steps > STALE_STEPS):
             return
-        self._checks_rate = False
-        keeps_most_steps = work.divides_batch and share.batch_fraction >= MOST_STEPS * work.batch_share
-        if steps - self.rate_set_at > STALE_STEPS and not (keeps_most_steps or job.keeps_steps):
-            self._warnings.warn("lr_not_scaled", _NOT_SCALED.format(job.steps))
+        if self._checks_rate:
+            self._checks_rate = False
+            keeps_most_steps = share.batch_fraction >= MOST_STEPS * work.sizer.min_batch_share
+            if steps - self.rate_set_at > STALE_STEPS and not keeps_most_steps:
+                self._warnings.warn("lr_not_scaled", _NOT_SCALED.format(job.steps))
+        if self._checks_steps and work.schedule.learners > self._checked_learners:
+            self._checked_learners = work.schedule.learners
+            self._check_steps(job, work)
+
+    def _check_steps(self, job: SharedJob, work: LearnerProgress) -> None:
+        """Warn if the batch cannot be divided among this many learners, and the missing steps are likely to matter."""
+        learners = work.schedule.learners
+        planned_divisor = job.step_divisor(learners)
+        # The plan was made before the script had shown its loader.
+        if job.row_limit.fraction < 1 and work.sizer.row_limit.fraction > job.row_limit.fraction:
+            job = job.replace(row_limit=work.sizer.row_limit)
+        divisor = job.step_divisor(learners)
+        if learners <= job.accumulation or divisor == 1:
+            return
+
+        why = LIMIT_REASONS[job.row_limit.reason]
+        message = _FEWER_STEPS.format(
+            learners=learners, steps=round(job.steps / divisor), script_steps=job.steps, why=why
+        )
+        is_rate_constant = self.schedule is not None and self.schedule(0.5) == self.schedule(0.99)
+        if is_rate_constant:
+            risk = "its learning rate is constant, so no later decay makes up for them"
+        elif divisor > 2:
+            risk = "that is less than half of them"
+        elif job.steps <= SHORT_JOB_STEPS:
+            risk = "a job this short needs all of them"
+        else:
+            if divisor > planned_divisor:
+                log.info("run_length", message=f"{message}, so the learning rate decays later")
+            return
+        self._checks_steps = False
+        self._warnings.warn("fewer_steps", f"{message}. The model may be worse than one machine's: {risk}; {_REMEDIES}")
 
 
-def announce_length(me: Identity, heartbeat: SyncerHeartbeat, settings: RunSettings, warnings: ModelWarnings) -> None:
+def announce_length(me: Identity, heartbeat: SyncerHeartbeat, warnings: ModelWarnings) -> None:
     """Log the run's length, with a warning if the script implies a different one."""
     learner = me.name
     job = me.script.job
@@ -67,7 +110,7 @@ def announce_length(me: Identity, heartbeat: SyncerHeartbeat, settings: RunSetti
         left = format_duration(max(0.0, budget.max_seconds - budget.used_seconds))
         log.info("time_limit", learner=learner, message=f"the run ends within {left}, even if it has steps left")
     if heartbeat.job is not None:
-        message = heartbeat.job.describe(learners, settings.compensation)
+        message = heartbeat.job.describe(learners)
         log.info("run_length", learner=learner, steps=heartbeat.steps, message=message)
         _compare_jobs(warnings, me, heartbeat.job, is_built_in=bool(me.data_hash and heartbeat.task))
     elif own:

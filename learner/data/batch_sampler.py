@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from functools import lru_cache
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise
 from typing import Any
 
 import numpy as np
@@ -58,6 +58,7 @@ class SharedBatches:
         self._block = max(getattr(each, "repeat_count", 1) for each in self._chain)
         """Consecutive batches that must stay together. GRPO generates once for each such block of TRL's sampler."""
         self._batches = lru_cache(maxsize=2)(self._list)  # around the end of an epoch, a lease can span two
+        self._rows = lru_cache(maxsize=2)(lambda epoch: list(chain.from_iterable(self._batches(epoch))))
         self._pending: deque[int] = deque()
         """The number of positions in each batch that the loader has read, but no step has trained on."""
         self._trained_batches = 0
@@ -96,6 +97,22 @@ class SharedBatches:
         """Whether the trainer may end its epoch now, without cutting a block of batches."""
         return self._trained_batches % self._block == 0
 
+    def draw_batch(self, drawn: Drawn, rows: int) -> tuple[list[Any], int]:
+        """Draw the sampler's next `rows` indices, regardless of its batches. Return them, and the positions drawn."""
+        indices: list[Any] = []
+        count = 0
+        while (position := self._work.next_position(drawn)) is not None:
+            self._epoch, index = divmod(position, self._positions)
+            starting = self._items_at(self._rows(self._epoch), index, block=1)
+            if len(indices) >= rows and starting:
+                break
+            self._work.draw(drawn)
+            indices += starting
+            count += 1
+        while len(indices) < rows:
+            indices += self._spare_block()[0][: rows - len(indices)]
+        return indices, count
+
     def _leased_batches(self) -> Iterator[Any]:
         drawn = self._work.new_iteration(follows_epoch=False)
         pending = deque[int]()
@@ -122,11 +139,14 @@ class SharedBatches:
     def _starting_at(self, position: int) -> list[Any]:
         """Return the batches of the blocks that start at a position: usually none, and several if rows are repeated."""
         self._epoch, index = divmod(position, self._positions)
-        batches = self._batches(self._epoch)
-        blocks = len(batches) // self._block
+        return self._items_at(self._batches(self._epoch), index, self._block)
+
+    def _items_at(self, items: list[Any], index: int, block: int) -> list[Any]:
+        """Spread an epoch's `items` evenly over its positions, in blocks, and return those that start at `index`."""
+        blocks = len(items) // block
         first = max(0, (index - 1) * blocks // self._positions + 1)
         stop = blocks if index == self._positions - 1 else index * blocks // self._positions + 1
-        return batches[first * self._block : stop * self._block]
+        return items[first * block : stop * block]
 
     def _spare_block(self) -> list[Any]:
         """Return a random block for a learner without positions, so that it never waits. Its ranks pick the same."""

@@ -33,6 +33,7 @@ from ..state.timing import StepTimer
 from . import loaders, streams
 from .batch_sampler import SharedBatches
 from .reader import ShardReader, Source
+from .row_division import DividedBatchSampler, DrawBatch, PieceCollator, PieceReader, RowDivider, replace_batch_sampler
 from .row_hashes import RowHasher
 from .sampler import RunSampler
 from .shards import Shards
@@ -71,6 +72,7 @@ class Feed:
         self._settings = settings
         self._seed = link.me.incarnation % loaders.SEEDS
         self._shared_batches: SharedBatches | None = None
+        self._row_divider: RowDivider | None = None
         self._has_compared_rows = False
         self._hasher = RowHasher()
         self._sees_batches = False
@@ -90,7 +92,8 @@ class Feed:
             loaders.reseed_order(loader, self._seed)
         # The reader of a divided stream counts the passes of the whole run.
         epochs = loaders.read_epochs(loader, None if self.is_divided else max_passes)
-        for micro_batches in loaders.group_steps(epochs, partial(self.work.size_step, 0), spans_epochs=not is_table):
+        size = partial(self.work.sizer.micro_batches, 0)
+        for micro_batches in loaders.group_steps(loader, epochs, size, spans_epochs=not is_table):
             self.count_batches(micro_batches)
             yield micro_batches
         if not (self._sees_batches or self.is_divided):  # a divided stream may have been read by the others
@@ -120,6 +123,7 @@ class Feed:
             SettingError: The loader reads `Shards` that are not the run's.
         """
         self._shared_batches = None
+        self._row_divider = None
         self.is_divided = False
         if not loaders.can_share_stream(loader):
             self.is_divided = self._divide_table(loader, cleanup)
@@ -138,6 +142,8 @@ class Feed:
         self._sees_batches = True
         if self._shared_batches is not None:
             self._shared_batches.count_trained(len(batches))
+        if self._row_divider is not None:
+            self._row_divider.count_trained(len(batches))
         for batch in batches if self._link.me.shares_data else ():
             self._hasher.add(batch)
 
@@ -154,9 +160,23 @@ class Feed:
         """Whether the script can drop the rest of its loader's batches now, which returns their rows to the lease."""
         return self._shared_batches is None or self._shared_batches.is_between_blocks
 
+    @property
+    def outlasts_length(self) -> bool:
+        """Whether the loader's current epoch has smaller batches, and so more of them than its length says."""
+        return self._row_divider is not None and self._row_divider.outlasts_length
+
+    @property
+    def is_epoch_exhausted(self) -> bool:
+        """Whether steps have trained on the last batch of an epoch that `outlasts_length`."""
+        return self._row_divider is not None and self._row_divider.is_exhausted
+
+    def _may_divide_rows(self, loader: Any) -> bool:
+        allows_it = self.work.sizer.may_divide_rows and self.work.job.divide_rows and self._link.me.shares_data
+        return allows_it and loaders.can_divide_rows(loader)
+
     def declare_micro_batches(self, per_epoch: int) -> None:
         """Declare the micro-batches in an epoch, so that shares of the batch allow for its short last step."""
-        self.work.mean_accumulation = per_epoch / math.ceil(per_epoch / self.work.job.accumulation)
+        self.work.sizer.mean_accumulation = per_epoch / math.ceil(per_epoch / self.work.job.accumulation)
 
     def compare_rows(self, dataset: Sized, loader: object = None) -> None:
         """Send the run the fingerprints of a few rows, unless they are private. Only the first call has an effect.
@@ -226,14 +246,36 @@ class Feed:
         rows = loaders.count_rows([loader])
         is_described = rows is not None and (rows == self.work.job.dataset_size or self._has_job_epoch(loader))
         positions = self.work.table_size if self._link.me.shares_data and is_described else 0
+        # This looks at the script's own samplers, so it comes before they are replaced.
+        base = loaders.unwrap(loader)
+        batcher = loaders.row_batcher(base) if self._may_divide_rows(loader) else None
         if not (
             positions and (self._replace_sampler(loader, cleanup) or self._list_batches(loader, positions, cleanup))
         ):
             return False
+        if batcher is not None:
+            self._divide_table_rows(base, batcher, cleanup)
         loaders.limit_prefetch(loader, cleanup)
         self.declare_micro_batches(len(loader))
         self._link.mailbox.row_tally.loader_kind = "table"
         return True
+
+    def _divide_table_rows(self, loader: Any, batcher: Any, cleanup: ExitStack) -> None:
+        """Let a DataLoader that reads the leased rows yield smaller batches. `batcher` is its plain BatchSampler."""
+        outermost = loader.batch_sampler
+        processes = getattr(outermost, "num_processes", 1)  # if Accelerate splits the batches among the ranks
+        rows = batcher.batch_size // (processes if getattr(outermost, "split_batches", False) else 1)
+        mean_rows = rows * min(1.0, len(batcher.sampler) / len(batcher) / batcher.batch_size)
+        if self._shared_batches is not None:
+            draw: DrawBatch = self._shared_batches.draw_batch
+        elif isinstance(batcher.sampler, RunSampler):
+            shard = (outermost.process_index, processes) if processes > 1 else None
+            draw = partial(batcher.sampler.draw_batch, shard=shard)
+        else:
+            return  # the script has wrapped Session.sampler() in a sampler of its own
+        self._row_divider = RowDivider(self.work)
+        sampler = DividedBatchSampler(outermost, rows, mean_rows, draw, self._row_divider)
+        replace_batch_sampler(loader, sampler, cleanup)
 
     def _replace_sampler(self, loader: Any, cleanup: ExitStack) -> bool:
         """Replace a sampler that only shuffles. Unlike listed batches, this is exact for unequal batch sizes."""
@@ -282,12 +324,18 @@ class Feed:
         lockstep = self._lockstep
         learners = self._initial_learners()
         step_batches = accumulation * (1 if getattr(loader, "split_batches", False) else lockstep.data_world_size)
+        reads_per_batch = 1
         if loaders.is_dispatched(loader):
             if lockstep.group is not None and lockstep.group.rank() > 0:
                 return
+            reads_per_batch = lockstep.data_world_size
             lockstep = Lockstep(self._link.mailbox)
         base = loaders.unwrap(loader)
         original = copy(base)
+        collator = PieceCollator(base) if self._may_divide_rows(loader) else None
+        if collator is not None:
+            vars(original).update(collate_fn=collator)
+            prefetched = [[[None, batch]] for batch in prefetched]
         shards = loaders.shards_of(base)
         files = streams.count_files(original) if shards is None and lockstep.group is None else 1
 
@@ -305,7 +353,7 @@ class Feed:
                 key = streams.checksum_of(self._gather(source.corpus.key))
                 source = replace(source, corpus=source.corpus.replace(key=key))
                 step_batches = accumulation
-        source = replace(source, corpus=source.corpus.replace(may_repeat=max_passes is None), max_passes=max_passes)
+        source = replace(source, max_passes=max_passes)
 
         reader = ShardReader(source, self._link, lockstep, self._timer, self._warnings)
         cleanup.callback(reader.close)
@@ -317,8 +365,14 @@ class Feed:
 
         # DataLoader forbids ordinary assignments. A subclass's own __iter__() still gets to process the batches.
         reads_rows = streams.reads_rows(base) and (shards is not None or files > 1)
+        read_epoch = partial(streams.read_epoch, reader, original, reads_rows=reads_rows)
+        if collator is not None:
+            self._row_divider = RowDivider(self.work, reads_per_batch)
+            fewest = partial(lockstep.agree_on_data, decide=min) if base.num_workers else int
+            pieces = PieceReader(collator, base.batch_size, self._row_divider, fewest)
+            read_epoch = partial(pieces.read, read_epoch, len(base) if loaders.count_rows([base]) else None)
         cleanup.callback(vars(base).pop, "_get_iterator")
-        vars(base)["_get_iterator"] = partial(streams.read_epoch, reader, original, reads_rows=reads_rows)
+        vars(base)["_get_iterator"] = read_epoch
         if isinstance(base, DataLoader):
             cleanup.callback(vars(base).update, persistent_workers=base.persistent_workers)
             vars(original).update(persistent_workers=False)
@@ -341,8 +395,7 @@ class Feed:
         if (shared := self.work.schedule.job) is None:
             job_steps: float = self._settings.steps * sharers
         else:
-            factor = shared.epoch_factor(shared.step_divisor(learners), self._settings.compensation)
-            job_steps = shared.steps * factor
+            job_steps = shared.steps * (max(1.0, shared.step_divisor(learners)) if shared.keeps_steps else 1)
         ranks = lockstep.data_world_size * sharers
         source = streams.source_of_shards(
             loader,

@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from contextlib import ExitStack
+from copy import copy
+from dataclasses import is_dataclass
 from itertools import chain, count, islice
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
-from torch import distributed
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
+from torch import Tensor, distributed
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    default_collate,
+)
 
 from ...common.errors import SettingError
 from .shards import Shards
@@ -48,15 +59,57 @@ def read_epochs(loader: Iterable[T], max_passes: int | None) -> Iterator[Iterato
         yield chain(first, batches)
 
 
-def group_steps(epochs: Iterable[Iterator[T]], size: Callable[[], int], *, spans_epochs: bool) -> Iterator[list[T]]:
+def group_steps(
+    loader: Any, epochs: Iterable[Iterator[T]], size: Callable[[], int], *, spans_epochs: bool
+) -> Iterator[list[T]]:
     """Yield lists of `size()` micro-batches. Unless a step `spans_epochs`, each epoch may end with a shorter one."""
+    needs_copies = may_reuse_buffers(loader)
     for batches in [chain.from_iterable(epochs)] if spans_epochs else epochs:
-        while micro_batches := list(islice(batches, size())):
+        while True:
+            count = size()
+            micro_batches = []
+            for number, batch in enumerate(islice(batches, count), 1):
+                is_last = number == count  # nothing is read until the step has trained on it
+                micro_batches.append(copy_batch(batch) if needs_copies and not is_last else batch)
+            if not micro_batches:
+                break
             yield micro_batches
 
 
+def may_reuse_buffers(loader: Any) -> bool:
+    """Whether reading a batch may overwrite the previous one. Workers and the default collator make new tensors."""
+    base = unwrap(loader)
+    return not (isinstance(base, DataLoader) and (base.num_workers or base.collate_fn is default_collate))
+
+
+def copy_batch(batch: Any) -> Any:
+    """Copy a batch's tensors and arrays, and its containers. Unlike deepcopy(), this copies only a view's own part."""
+    if isinstance(batch, Tensor):
+        is_pinned = not batch.is_nested and batch.layout is torch.strided and batch.is_pinned()
+        return batch.clone().pin_memory() if is_pinned else batch.clone()
+    if isinstance(batch, np.ndarray):
+        return batch.copy()
+    if isinstance(batch, tuple):
+        items = map(copy_batch, batch)
+        return batch._make(items) if hasattr(batch, "_make") else tuple(items)
+    if type(batch) is list:
+        return list(map(copy_batch, batch))
+    if isinstance(batch, MutableMapping):
+        copied = copy(batch)
+        copied.update({key: copy_batch(value) for key, value in batch.items()})
+        return copied
+    if is_dataclass(batch) or isinstance(batch, SimpleNamespace):
+        copied = copy(batch)
+        for name, value in getattr(batch, "__dict__", {}).items():
+            object.__setattr__(copied, name, copy_batch(value))
+        return copied
+    return batch
+
+
 def unwrap(loader: Any) -> Any:
-    """Return the DataLoader inside Accelerate's wrapper, or else `loader` itself."""
+    """Return the DataLoader inside a wrapper of Accelerate or Fabric, or else `loader` itself."""
+    if type(loader).__name__ == "_FabricDataLoader":
+        return loader._dataloader  # noqa: SLF001
     return getattr(loader, "base_dataloader", loader)
 
 
@@ -96,6 +149,25 @@ def can_share_rows(loader: Any) -> bool:
     base = unwrap(loader)
     world_size = distributed.get_world_size() if distributed.is_initialized() else 1
     return bool(count_rows([loader])) and (plain_batch_sampler(loader, world_size) is not None or can_list(base))
+
+
+def can_divide_rows(loader: Any) -> bool:
+    """Whether the loader collates its batches from any rows, so that it can also make smaller ones."""
+    base = unwrap(loader)
+    if can_share_stream(loader):
+        # With split_batches, Accelerate needs sizes that its ranks can divide.
+        return bool(getattr(base, "batch_size", None)) and not getattr(loader, "split_batches", False)
+    is_plain_loader = isinstance(base, DataLoader) and not hasattr(base, "state_dict")
+    if not (is_plain_loader and getattr(base, "in_order", True) and count_rows([loader])) or is_dispatched(loader):
+        return False
+    groups_rows = any(hasattr(sampler, "repeat_count") for sampler in samplers_of(base))  # as for GRPO
+    return type(row_batcher(base)) is BatchSampler and not groups_rows
+
+
+def row_batcher(loader: Any) -> Any:
+    """Return the batch sampler of a DataLoader, without the wrapper in which Accelerate splits it among the ranks."""
+    outermost = loader.batch_sampler
+    return outermost.batch_sampler if type(outermost).__name__ == "BatchSamplerShard" else outermost
 
 
 def can_list(loader: Any) -> bool:

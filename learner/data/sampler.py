@@ -83,6 +83,15 @@ class RunSampler(Sampler[int]):
             self._own_position = state_dict["position"]
             self._first = state_dict["yielded"] % self._rows
 
+    def draw_batch(self, drawn: Drawn, rows: int, shard: tuple[int, int] | None = None) -> tuple[list[int], int]:
+        """Draw `rows` for each rank. Return those of this rank, and the number of positions drawn.
+
+        `shard` is (rank, world size) if a wrapper of this sampler splits its rows among the ranks, as Accelerate does.
+        """
+        rank, world_size = shard or (self._rank, self._world_size)
+        indices = [self._draw(drawn) for _ in range(rows * world_size)]
+        return indices[rank::world_size], len(indices)
+
     def _draw(self, drawn: Drawn) -> int:
         position = None if self._work is None else self._work.draw(drawn)
         if position is None:

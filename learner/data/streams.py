@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, get_worker_info
 from ...common.data.corpus import MAX_SHARD_ROWS, MAX_SHARDS, PROBED_SHARDS, Corpus
 from ...common.errors import SettingError
 from ..checks.row_sample import row_checksum, row_fingerprint
-from .loaders import count_rows, is_datasets_stream
+from .loaders import copy_batch, count_rows, is_datasets_stream, may_reuse_buffers
 from .reader import ShardReader, Source
 from .shards import Shards
 
@@ -184,10 +184,11 @@ def source_of_batches(loader: Any, prefetched: Sequence[Any]) -> Source[Any]:
 
     # The checksums are of rows, so that they depend on neither the batch size nor the collator.
     first_pass = open_whole(0)
+    needs_copies = may_reuse_buffers(loader)
     peeked = []
     checksums: list[int] = []
     for pair in islice(first_pass, COMPARED_ROWS * max(1, loader.num_workers)):
-        peeked.append(pair)
+        peeked.append(copy_batch(pair) if needs_copies else pair)
         checksums += pair[0]
         if len(checksums) == COMPARED_ROWS:
             break

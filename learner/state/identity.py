@@ -15,6 +15,7 @@ import torch
 
 from ...common.config import MESSAGE_BYTES
 from ...common.data.job import Job
+from ...common.data.plan import RowLimit
 from ...common.errors import Malformed, SettingError
 from ...common.hardware import Hardware, local_hardware
 from ...common.net.frames import HEADER_BYTES, decode, encode, pack_layout, unpack_layout
@@ -31,6 +32,7 @@ class Script(NamedTuple):
     job: Job = Job()
     shared_data: bool = True
     loss_should_fall: bool | None = None
+    row_limit: RowLimit = RowLimit()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,6 +84,7 @@ class Identity:
             share_model=self.share_model,
             bulk_connected=True,
             job=replace(self.script.job, start=0.0),
+            row_limit=self.script.row_limit,
             shared_data=self.script.shared_data,
             loss_should_fall=self.script.loss_should_fall,
             payload=pack_layout(self.layout),

@@ -276,7 +276,7 @@ class StepTimes(NamedTuple):
     session_seconds: float = 0.0
     first_step_seconds: float = 0.0
     mean_step_seconds: float = 0.0
-    """Mean time per step of the whole batch, including evaluations but not session calls; 0 before the third step."""
+    """Mean time per step of the whole batch, including evaluations but not session calls; 0 if it is unknown."""
     batch_share: float = 1.0
     mean_batch_share: float = 1.0
     """The part of the script's batch in a step: averaged like `step_seconds`, and over all steps."""
@@ -296,6 +296,7 @@ class StepTimer:
         self._evaluation_seconds = 0.0
         self._batch_share = Ema(self._average.share)
         self._full_steps = 0.0
+        self._has_divided_rows = False
 
     @property
     def times(self) -> StepTimes:
@@ -311,8 +312,15 @@ class StepTimer:
             self._full_steps / self._steps if self._steps else 1.0,
         )
 
-    def enter(self, now: float, *, stepped: bool = True, batch_share: float = 1.0) -> None:
-        """Mark the start of a session call. With `stepped`, this completes a step on `batch_share` of the batch."""
+    def enter(self, now: float, *, stepped: bool = True, batch_share: float = 1.0, divides_rows: bool = False) -> None:
+        """Mark the start of a session call.
+
+        Args:
+            now: The time in seconds.
+            stepped: Whether the call completes a step.
+            batch_share: The part of the script's batch in that step.
+            divides_rows: Whether its micro-batches were smaller than the script's.
+        """
         inner = max(0.0, now - self._left_at)
         self.inner_seconds += inner
         self._left_at = now
@@ -323,6 +331,7 @@ class StepTimer:
         self._unstepped_seconds = 0.0
         self._steps += 1
         self._full_steps += batch_share
+        self._has_divided_rows |= divides_rows
         self._update_mean(inner)
         if self._steps > 2:  # there is an average to compare with
             inner = min(inner, OUTLIER * self.step_seconds)
@@ -338,7 +347,9 @@ class StepTimer:
             self._first_step_seconds = total
             return
         self._longest_step_seconds = max(self._longest_step_seconds, step_seconds)
-        if self._steps > 2:
+        if self._has_divided_rows:  # half of the rows can take nearly all of the time, so the whole batch's is unknown
+            self._mean_step_seconds = 0.0
+        elif self._steps > 2:
             recurring = total - self._first_step_seconds - self._longest_step_seconds
             # The whole batch would take longer than this learner's share of it, but evaluations would not.
             other_shares = max(0.0, recurring - self._evaluation_seconds) * (self._steps / self._full_steps - 1)

@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 from ...common.data.corpus import DataReport, Lease
 from ...common.data.job import Job, round_up, table_size
-from ...common.data.plan import JobShare, JobState, SharedJob, whole_micro_batches
+from ...common.data.plan import JobShare, JobState, SharedJob
 from ...common.data.ranges import joined, size_of
 from ...common.net.messages import SyncerHeartbeat, Who
+from .batch_size import BatchSizer
 from .row_queue import Drawn, RowQueue
 from .timing import Progress
 
@@ -27,8 +28,6 @@ MAX_PREFETCH_STEPS = 256
 MAX_LEFT_OVER = 0.75
 """The ratio of still queued to trained rows at the end of an epoch above which the job's `batch_size` must be wrong.
 Ignoring gradient accumulation gives at least 1, while the steps that a gradient scaler skips give far less."""
-ACCUMULATION_TOLERANCE = 0.75
-"""A learner keeps its number of micro-batches until its share differs by this many, since measured speeds fluctuate."""
 
 
 class ScheduleSnapshot(NamedTuple):
@@ -38,6 +37,8 @@ class ScheduleSnapshot(NamedTuple):
     state: JobState | None = None
     share: JobShare | None = None
     lease: Lease | None = None
+    learners: int = 0
+    """The number of learners that have a share of the job."""
 
     @classmethod
     def of(cls, heartbeat: SyncerHeartbeat, who: Who) -> ScheduleSnapshot:
@@ -46,13 +47,13 @@ class ScheduleSnapshot(NamedTuple):
         if own is None:
             return cls(job, state)
         share = own.share if job else None
+        learners = sum(each.share is not None for each in heartbeat.assignments)
         if share is not None:
             # Never assume that the others are faster. After two steps of compiling, the syncer may believe that they
             # are fifty times as fast, and a few ordinary steps would then move this learner's schedule to its end for
             # good. A learner that really is slow loses nothing, because heartbeats update it during its steps.
-            learners = sum(each.share is not None for each in heartbeat.assignments)
             share = share.replace(speedup=min(share.speedup, learners))
-        return cls(job, state, share, own.lease)
+        return cls(job, state, share, own.lease, learners)
 
 
 class LearnerProgress:
@@ -60,7 +61,6 @@ class LearnerProgress:
 
     Attributes:
         job: What this learner's script would do alone.
-        mean_accumulation: The mean micro-batches in its steps, which is lower if each epoch ends with a short one.
         schedule: As of the last step boundary.
         table: The rows of the job's dataset.
         shard_queues: The rows of this process's readers of shards.
@@ -71,15 +71,12 @@ class LearnerProgress:
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.job = Job()
-        self.mean_accumulation = 1.0
+        self.sizer = BatchSizer()
         self.schedule = ScheduleSnapshot()
         self.table = RowQueue()
         self.shard_queues: Sequence[RowQueue] = ()
         self.report: DataReport | None = None
         self.is_miscounted = False
-        self._micro_batches: int | None = None
-        """The number of micro-batches in the current step, once the script has asked for it."""
-        self._is_step_sized = False
         self._full_steps = 0.0
         """The sum of `batch_share` over all steps."""
         self._step_rows: int | None = None
@@ -96,56 +93,26 @@ class LearnerProgress:
 
     def declare(self, job: Job) -> None:
         self.job = job
-        self.mean_accumulation = job.accumulation
+        self.sizer = BatchSizer(job.accumulation)
 
     def assign(self, schedule: ScheduleSnapshot) -> None:
         with self.lock:
             self.schedule = schedule
+            self.sizer.follow(schedule.job, schedule.share)
             lease = schedule.lease
             self.table.assign(lease.ranges[0] if lease and lease.corpus.is_table and lease.ranges else ())
-
-    # --- the size of a step ------------------------------------------------------------------------------------------
-    @property
-    def divides_batch(self) -> bool:
-        """Whether this learner may be asked to take fewer micro-batches per step than its script does alone."""
-        return self.schedule.job is not None and min(self.schedule.job.accumulation, self.job.accumulation) > 1
 
     @property
     def has_peers(self) -> bool:
         """Whether other learners are working on the same job."""
         return self.schedule.share is not None and self.schedule.share.speedup > 1
 
-    @property
-    def batch_share(self) -> float:
-        """The part of the script's mean batch in the current step."""
-        return min(1.0, self._micro_batches / self.mean_accumulation) if self._micro_batches else 1.0
-
-    def size_step(self, batch_index: int) -> int:
-        """Return the number of micro-batches in the current step. See Session.accumulation_steps()."""
-        with self.lock:
-            current = self._micro_batches or self.job.accumulation
-            if self._is_step_sized or not self.divides_batch:
-                return current
-            if (share := self.schedule.share) is not None:
-                is_alone = share.batch_fraction == 1
-                exact = self.job.accumulation if is_alone else share.batch_fraction * self.mean_accumulation
-                if abs(exact - current) > ACCUMULATION_TOLERANCE:
-                    # The new size must divide the index. From 15 toward 32, index 60 allows 30, so the wait is short.
-                    wanted = whole_micro_batches(exact)
-                    nearest_first = range(wanted, current, 1 if wanted < current else -1)
-                    current = next((size for size in nearest_first if batch_index % size == 0), current)
-            # A loop that has resumed in mid-epoch may start at an index that suits neither number.
-            self._micro_batches = math.gcd(current, batch_index)
-            self._is_step_sized = True
-            return self._micro_batches
-
     # --- progress ----------------------------------------------------------------------------------------------------
     def count_step(self) -> None:
         """Count one optimizer step, and mark its rows as trained."""
         with self.lock:
             steps_before = self._full_steps
-            self._is_step_sized = False
-            self._full_steps += self.batch_share
+            self._full_steps += self.sizer.batch_share
             if self.schedule.state is not None:
                 self._learners += (self.schedule.state.learners - self._learners) / SMOOTHING_STEPS
             for queue in self.shard_queues:
@@ -158,6 +125,7 @@ class LearnerProgress:
                 # The report has the draws of all ranks, and they may not exchange another if this step is the last.
                 trained = tuple(joined(sorted([*self.report.trained, *self.report.drawn])))
                 self.report = self.report.replace(trained=trained, drawn=())
+            self.sizer.end_step()
 
     @property
     def step_work(self) -> float:
@@ -170,7 +138,8 @@ class LearnerProgress:
     def is_exhausted(self) -> bool:
         """Whether this learner has done its part of the shared job, and the others have all that is left."""
         with self.lock:
-            _, _, share, lease = self.schedule
+            share = self.schedule.share
+            lease = self.schedule.lease
             if share is None:
                 return False
             if self.reads_table:
@@ -180,7 +149,7 @@ class LearnerProgress:
     def refine(self, announced: Progress) -> Progress:
         """Advance `announced` by the work that the syncer has not counted yet, assuming that all learners kept pace."""
         with self.lock:
-            job, state, share, _ = self.schedule
+            job, state, share, *_ = self.schedule
             if job is None or state is None or not announced.steps:
                 return announced
             if share is None:
@@ -243,6 +212,11 @@ class LearnerProgress:
         with self.lock:
             self._step_rows = (self._step_rows or 0) + count
 
+    def complete_all_but(self, prefetched: int) -> None:
+        """Declare that the current step completes all drawn positions, except for the newest `prefetched` ones."""
+        with self.lock:
+            self._step_rows = max(0, len(self.table.drawn) - prefetched)
+
     def _complete_rows(self, mean_rows: int) -> None:
         available = len(self.table.drawn)
         rows = mean_rows if self._step_rows is None else min(self._step_rows, available)
@@ -259,7 +233,7 @@ class LearnerProgress:
         `drop_last` or rounding makes an epoch fall short by about one step, and the run must not take more steps for
         that. A larger shortfall means that the job's `batch_size` is too high, and would skip the user's data.
         """
-        if self.batch_share < 1:
+        if self.sizer.batch_share < 1:
             return 0  # divided steps do not fit an epoch evenly, so the loader's last one may be short by any amount
         self._largest_step = max(self._largest_step, drawn)
         allowed = min(missing, self._largest_step + 1 - self._skipped)  # a fractional batch rounds up by one row

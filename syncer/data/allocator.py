@@ -120,19 +120,6 @@ class Allocator:
     def readers(self) -> list[_Reader]:
         return [reader for readers in self.learners.values() for reader in readers]
 
-    @property
-    def unread_ratio(self) -> float:
-        """The first pass's estimated unread rows, divided by its read ones. Infinite for shards that never end."""
-        if self.corpus.shard_rows:
-            return math.inf
-        shards = self.corpus.shards
-        if not self.counts.ended_rows:  # the open shards may end at any moment, and the others may be no longer
-            opened = max(len(self.readers), self.corpus.shard_of(self.unread[-1][0]) + 1)
-            return max(0, shards - opened) / opened
-        unread = self.unread_rows(before=self.corpus.pass_end(0))
-        read = shards * self._shard_rows - unread
-        return unread / read if read > 0 else 0.0
-
     def unread_rows(self, *, before: int) -> int:
         return self._rows_in((start, min(stop, before)) for start, stop in self.unread if start < before)
 

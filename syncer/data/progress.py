@@ -1,8 +1,4 @@
-"""Counts the work that the learners have done of their shared job, and plans the extra passes.
-
-The plan changes as learners come and go, but the completed fraction does not. Example: 900 rows remain for a lone
-learner. If three more of its speed join, and the job has no accumulation to divide, they are extended to 1,429.
-"""
+"""Counts the work that the learners have done of their shared job, and divides its batch among them. No I/O."""
 
 from __future__ import annotations
 
@@ -10,14 +6,18 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
+from statistics import geometric_mean
 from typing import NamedTuple
 
-from ...common.config import MAX_DATASET_SIZE, Compensation
+from ...common.config import MAX_DATASET_SIZE
 from ...common.data.job import round_up
-from ...common.data.plan import SHORT_JOB_STEPS, JobState, SharedJob
+from ...common.data.plan import JobState, SharedJob
 
-EPOCH_FACTOR_TOLERANCE = 0.01
-"""The extra passes are replanned only if the remaining work would change by more than this, since speeds fluctuate."""
+REPLAN_TOLERANCE = 0.01
+"""The remaining work is replanned only if it would change by more than this fraction, since speeds fluctuate."""
+SIMILAR_SPEED = 1.1
+SPEED_EXPONENT = 0.75
+"""See `row_fractions`."""
 
 
 class Pace(NamedTuple):
@@ -31,23 +31,43 @@ class Pace(NamedTuple):
     """Whether `speed` has been measured."""
 
 
+def row_fractions(speeds: Sequence[float]) -> list[float]:
+    """Return each learner's fraction of the rows in a batch, from its rows per second.
+
+    If much of a step's time is fixed, as on a GPU, a learner with fewer rows per step also has fewer per second. Shares
+    in proportion to the speeds would then feed back, until one learner has a single row. So speeds within SIMILAR_SPEED
+    of the mean count as equal, and larger differences are damped by SPEED_EXPONENT. That costs no time, because
+    learners never wait for each other: a fast one takes a few more steps than the script instead.
+
+    >>> [[round(part, 2) for part in row_fractions(speeds)] for speeds in ([1, 1.2], [1, 3], [1, 10])]
+    [[0.5, 0.5], [0.34, 0.66], [0.17, 0.83]]
+    """
+    mean = geometric_mean(speeds)
+    weights = []
+    for speed in speeds:
+        ratio = speed / mean
+        similar_part = min(max(ratio, 1 / SIMILAR_SPEED), SIMILAR_SPEED)
+        weights.append((ratio / similar_part) ** SPEED_EXPONENT)
+    total = math.fsum(weights)
+    return [weight / total for weight in weights]
+
+
 @dataclass(kw_only=True)
 class JobProgress:
     """Tracks a shared job. Amounts of work are in the unit of `SharedJob.total`. The fields are stored.
 
     Attributes:
         job: The size of the work.
-        compensation: See `RunSettings.compensation`.
-        done: The work that counts so far, including that of extra passes.
+        done: The work that counts so far.
         remaining: The work that the learners still have to do if they stay as they are.
         passes: Passes over the data by all learners, including steps that did not count. The caller adds to it.
-        epoch_factor: The factor by which the extra passes lengthen the remaining work.
+        epoch_factor: The rows that count as one of the job's. It is above 1 only if the job `keeps_steps`, and the
+            learners' batches add up to more than the script's.
         effective_learners: The number of equal learners that the active ones amount to.
         fraction_per_second: The part of the job that the learners complete in a second, at their current speeds.
     """
 
     job: SharedJob
-    compensation: Compensation
     done: int | float  # rows must still be integers after a resume
     remaining: int | float
     passes: float = 0.0
@@ -58,15 +78,15 @@ class JobProgress:
         self.fraction_per_second = 0.0
 
     @classmethod
-    def starting_at(cls, start: Fraction, job: SharedJob, compensation: Compensation) -> JobProgress:
+    def starting_at(cls, start: Fraction, job: SharedJob) -> JobProgress:
         """Return the progress of a job of which a script's checkpoint has completed the part `start`."""
         done = math.floor(start * job.total) if job.table_size else float(start * job.total)
         passes = float(start) * job.epochs
-        return cls(job=job, compensation=compensation, done=done, remaining=job.total - done, passes=passes)
+        return cls(job=job, done=done, remaining=job.total - done, passes=passes)
 
     @property
     def trained_epochs(self) -> float:
-        """How many of the script's epochs are done, not counting the extra passes over the data that the run adds."""
+        """How many of the script's epochs are done."""
         return self._progress * self.job.epochs / self.job.total
 
     @property
@@ -76,7 +96,7 @@ class JobProgress:
 
     @property
     def _progress(self) -> float:
-        """The completed part of `job.total`. With extra passes over the data, each row counts for less."""
+        """The completed part of `job.total`."""
         return max(0.0, self.job.total - self._whole_rows(self.remaining / self.epoch_factor))
 
     def _whole_rows(self, work: float) -> float:
@@ -88,8 +108,7 @@ class JobProgress:
         return steps * run_steps // self.job.steps
 
     def state(self) -> JobState:
-        keeps_schedule = self.compensation == "off" or self.job.keeps_steps
-        return JobState(self._progress, 1.0 if keeps_schedule else self.effective_learners, self.epoch_factor)
+        return JobState(self._progress, 1.0 if self.job.keeps_steps else self.effective_learners, self.epoch_factor)
 
     def credit(self, work: float) -> None:
         is_all = work > self.remaining - 1e-6  # sums of fractional steps have rounding errors
@@ -97,26 +116,14 @@ class JobProgress:
         self.done += work
         self.remaining -= work
 
-    def replan(self, paces: Sequence[Pace], *, unread_ratio: float, may_repeat: bool, owed_rows: int) -> None:
-        """Plan the extra passes that the active learners need, and their learning rate.
-
-        Args:
-            paces: The learners that are working on the job.
-            unread_ratio: If they read a stream: its unread rows, divided by the read ones. Otherwise infinite.
-            may_repeat: Whether their scripts allow further passes over such a stream.
-            owed_rows: If they read the job's table: the unread rows of the script's own epochs. Otherwise 0.
-        """
+    def replan(self, paces: Sequence[Pace]) -> None:
+        """Adapt the remaining work and the learning rate's delay to the learners that are working on the job."""
         step_divisor = math.fsum(each.speed for each in paces) / max(each.speed / each.batch_share for each in paces)
-        wanted = self.job.epoch_factor(step_divisor, self.compensation)
+        # This also cancels the extra passes that a run of version 0.8.0 may have planned.
+        wanted = max(1.0, step_divisor) if self.job.keeps_steps else 1.0
         work = self.remaining / self.epoch_factor
-        prefers_repeats = self.job.steps <= SHORT_JOB_STEPS or (self.job.has_epochs and self.job.epochs > 1)
-        adds_only_unread = math.isfinite(unread_ratio) and not (may_repeat and prefers_repeats)
-        if work and adds_only_unread:
-            wanted = min(wanted, max(1.0, unread_ratio * self.done / work))
-        if work and not math.isclose(wanted, self.epoch_factor, rel_tol=EPOCH_FACTOR_TOLERANCE):
-            planned = self._whole_rows(work * wanted)
-            # The rows of an extra pass must not replace those that a dead learner has left in an earlier one.
-            self.remaining = min(max(planned, min(owed_rows, self.remaining)), MAX_DATASET_SIZE)
+        if work and not math.isclose(wanted, self.epoch_factor, rel_tol=REPLAN_TOLERANCE):
+            self.remaining = min(self._whole_rows(work * wanted), MAX_DATASET_SIZE)
             self.epoch_factor = max(1.0, self.remaining / work)
 
         # Unequal learners count as 1 / sum(weight ** 2) equal ones, and as one if they divide the batch by weight.

@@ -291,14 +291,14 @@ class SyncerCore:
 
     def _start(self, hellos: list[Hello], now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
-        compensation = self.settings.compensation
-        leading = leading_hello(hellos, compensation)
+        divide = self.settings.divide
+        leading = leading_hello(hellos, divide)
         script = leading.job
         count = len(hellos)
         self.loss_should_fall = hellos[0].loss_should_fall
         announces_length = script.total_steps > 0 or self.steps == 0
-        job = shared_job_of(leading, compensation)
-        declared = script.total_steps if job is None else job.global_steps(count, compensation)
+        job = shared_job_of(leading, divide)
+        declared = script.total_steps if job is None else job.global_steps(count)
         self._fix_length(declared, shares_job=job is not None)
         # It is stored with version 0, so it matches the weights even if their learner has left.
         provenance = self.store.model.plan.layout.provenance
@@ -306,14 +306,14 @@ class SyncerCore:
         if job is not None and self.settings.shares_job:
             job = job.replace(start_fraction=start_fraction, start_delay=provenance.start_delay)
             self.rounds.share_job(self.steps, count, job, site=site_of(hellos[0]))
-            message = job.describe(count, compensation)
+            message = job.describe(count)
         else:
             passes_per_step = script.epochs_per_step * (count if leading.shared_data else 1)
             self.rounds.set_length(self.steps, count, passes_per_step, start_fraction)
             message = describe_steps(self.steps, count, self.steps * passes_per_step, shared_data=leading.shared_data)
         if announces_length:
             self.actions.event("run_length", steps=self.steps, message=message)
-            if differ_in_rows(hellos, compensation) and self.config.open_length and self.config.task is None:
+            if differ_in_rows(hellos, divide) and self.config.open_length and self.config.task is None:
                 self.leader.warn_about_model("dataset_size_differs", describe_datasets(hellos))
         if start_fraction:
             self._publish_start_step()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ...common.config import Compensation, SyncerConfig
+from ...common.config import Divide, SyncerConfig
 from ...common.data.plan import SharedJob
 from ...common.net.messages import Hello, Who
 from ...common.printable import first_names
@@ -22,8 +22,8 @@ GATHER_SECONDS = 5.0
 """How long the start is delayed for further learners, if their number is unknown and the run's length depends on it."""
 
 
-def shared_job_of(hello: Hello, compensation: Compensation) -> SharedJob | None:
-    return SharedJob.of(hello.job, compensation) if hello.shared_data else None
+def shared_job_of(hello: Hello, divide: Divide) -> SharedJob | None:
+    return SharedJob.of(hello.job, divide, hello.row_limit) if hello.shared_data else None
 
 
 def site_of(hello: Hello) -> str:
@@ -33,9 +33,9 @@ def site_of(hello: Hello) -> str:
     return HASH_SITE + hello.data_hash if hello.data_hash and hello.job.dataset_size else SHARED_SITE
 
 
-def differ_in_rows(hellos: Sequence[Hello], compensation: Compensation) -> bool:
+def differ_in_rows(hellos: Sequence[Hello], divide: Divide) -> bool:
     """Return whether learners that would share a job have datasets of different lengths."""
-    return len({hello.job.dataset_size for hello in hellos if shared_job_of(hello, compensation)} - {None}) > 1
+    return len({hello.job.dataset_size for hello in hellos if shared_job_of(hello, divide)} - {None}) > 1
 
 
 def describe_datasets(hellos: Sequence[Hello]) -> str:
@@ -47,11 +47,11 @@ def describe_datasets(hellos: Sequence[Hello]) -> str:
     )
 
 
-def leading_hello(hellos: Sequence[Hello], compensation: Compensation) -> Hello:
+def leading_hello(hellos: Sequence[Hello], divide: Divide) -> Hello:
     """Return the Hello whose job sets the run's length: the first, or the largest site's if the data differs."""
     if all(hello.shared_data for hello in hellos):
         has_several_datasets = len({site_of(hello) for hello in hellos} - {SHARED_SITE}) > 1
-        if not (has_several_datasets or differ_in_rows(hellos, compensation)):
+        if not (has_several_datasets or differ_in_rows(hellos, divide)):
             return hellos[0]
         hellos = [replace(hello, shared_data=False) for hello in hellos]
     declared = [hello for hello in hellos if hello.job.total_steps] or hellos
@@ -131,7 +131,7 @@ class StartGate:
         has_own_length = job.total_steps > 0 or job.epochs is not None
         if count < max(expected, config.settings.quorum if has_own_length else 0):
             return EXPECTED_SECONDS
-        is_shared = shared_job_of(first, config.settings.compensation) is not None
+        is_shared = shared_job_of(first, config.settings.divide) is not None
         depends_on_peers = is_shared or (job.total_steps > 0 and not first.shared_data)
         may_gather = config.open_length and depends_on_peers and not expected and count < MAX_WAITING
         return GATHER_SECONDS if may_gather else 0.0

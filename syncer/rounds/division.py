@@ -14,7 +14,7 @@ from fractions import Fraction
 
 from msgspec import field
 
-from ...common.config import HEARTBEAT_SECONDS, Compensation
+from ...common.config import HEARTBEAT_SECONDS
 from ...common.data.corpus import MAX_READERS, Corpus, DataReport, LearnerAssignment, Lease, ReadCounts
 from ...common.data.job import table_size
 from ...common.data.plan import JobShare, SharedJob
@@ -22,7 +22,7 @@ from ...common.data.ranges import Range
 from ...common.net.messages import Who
 from ...common.schema import MAX_COUNT, Record
 from ..data.allocator import Allocator, ReadRate, SavedAllocator
-from ..data.progress import JobProgress, Pace
+from ..data.progress import JobProgress, Pace, row_fractions
 from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
 from .pacing import ABSENT_LEARNER_SECONDS
 
@@ -91,9 +91,9 @@ class WorkScheduler:
         self._site = SHARED_SITE
         """The first learner's `Member.site`, which identifies the job's dataset if that learner gave a hash."""
 
-    def share_job(self, job: SharedJob, learners: int, compensation: Compensation, start: Fraction, site: str) -> None:
+    def share_job(self, job: SharedJob, learners: int, start: Fraction, site: str) -> None:
         """Make the run's `learners` first learners, and all later ones, share what is left of `job` after `start`."""
-        self.progress = JobProgress.starting_at(start, job, compensation)
+        self.progress = JobProgress.starting_at(start, job)
         self._initial_learners = learners
         self._site = site
         if job.table_size:
@@ -245,10 +245,13 @@ class WorkScheduler:
     # --- assigning ---------------------------------------------------------------------------------------------------
     def _batch_share(self, member: Member) -> float:
         """Return the part of its script's batch that a learner takes or, before it has timed a step, probably will."""
-        accumulation = self.progress.job.accumulation if self.progress else 1
-        if accumulation > 1 and member.step_seconds:
+        if self.progress is None:
+            return 1.0
+        job = self.progress.job
+        smallest = job.row_limit.fraction / job.accumulation
+        if smallest < 1 and member.step_seconds:
             return member.batch_share
-        return 1 / min(self._initial_learners, accumulation)
+        return max(1 / self._initial_learners, smallest)
 
     def _rows_per_step(self, member: Member, corpus: Corpus) -> float:
         """Return the rows that each of a learner's readers takes in one of its steps."""
@@ -318,20 +321,18 @@ class WorkScheduler:
             paces[member.who] = Pace(speed, batch_share, is_timed=member.step_seconds > 0)
         advancing = {member.who: paces[member.who] for member in prefer(sharing, lambda member: member.who in active)}
 
-        table = self._job_table
-        progress.replan(
-            list(advancing.values()),
-            unread_ratio=max((each.unread_ratio for each in self.streams if each.learners), default=math.inf),
-            may_repeat=all(each.corpus.may_repeat for each in self.streams if each.learners),
-            owed_rows=table.unread_rows(before=progress.job.total) if table is not None and table.learners else 0,
-        )
-        if table is not None:
+        progress.replan(list(advancing.values()))
+        if (table := self._job_table) is not None:
             table.rows_left = math.ceil(progress.remaining)
 
         total_speed = math.fsum(pace.speed for pace in advancing.values())
         timed_speed = math.fsum(pace.speed for pace in advancing.values() if pace.is_timed) or total_speed
         # The first learners are welcomed one by one.
         is_starting = not progress.passes and len(self._workers) < self._initial_learners
+        divides_rows = progress.job.divides_rows(self._initial_learners if is_starting else len(advancing))
+        fractions = {who: min(1.0, pace.speed / total_speed) for who, pace in paces.items()}
+        if divides_rows:
+            fractions |= zip(advancing, row_fractions([pace.speed for pace in advancing.values()]), strict=True)
         for member in sharing:
             worker = self._workers[member.who]
             pace = paces[member.who]
@@ -340,9 +341,10 @@ class WorkScheduler:
             whole_steps = max(1, math.ceil(steps_left - 1e-6)) if has_work else 0
             worker.share = JobShare(
                 speedup=min(max(1.0, timed_speed / pace.speed), progress.job.steps),
-                batch_fraction=1 / self._initial_learners if is_starting else min(1.0, pace.speed / total_speed),
+                batch_fraction=1 / self._initial_learners if is_starting else fractions[member.who],
                 counted_steps=min(worker.counted_steps, MAX_COUNT),
                 last_step=min(worker.counted_steps + whole_steps * pace.batch_share, MAX_COUNT),
+                divides_rows=divides_rows,
             )
             worker.share_at = now
             before = previous[member.who]

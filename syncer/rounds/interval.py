@@ -51,7 +51,7 @@ LOWER_SECONDS = 10.0
 """The sync interval is raised once a longer one has been the best choice for RAISE_SECONDS, and lowered after at least
 LOWER_SECONDS. Raising is more urgent, because an overloaded link loses work.
 """
-WHOLE_BATCH_ADVICE = "a new run with --compensation passes would merge after fewer steps, but may take longer"
+WHOLE_BATCH_ADVICE = "a new run with --divide steps would merge after fewer steps, but may take longer"
 """A divided batch shortens the steps, so the same link needs more of them for a cycle."""
 
 
@@ -304,8 +304,8 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
         step_seconds=step,
     )
     is_long_job = settings.steps > SHORT_JOB_STEPS  # a short one has too few steps to divide them instead
-    has_accumulation = rounds.shared is not None and rounds.shared.job.accumulation > 1
-    divides_batch = has_accumulation and len(measured) > 1
+    job = rounds.shared.job if rounds.shared else None
+    divides_batch = job is not None and len(measured) > 1 and job.step_divisor(len(measured)) < len(measured)
     if choice.sync_every > USUAL_SYNC_EVERY and divides_batch and is_long_job:
         choice = choice._replace(reason=f"{choice.reason}; {WHOLE_BATCH_ADVICE}")
     return choice._replace(sync_every=min(choice.sync_every, max(settings.steps, USUAL_SYNC_EVERY)))

@@ -257,7 +257,7 @@ class Rounds:
         """Start a run of `steps` global steps whose learners share `job`."""
         self.clock.set_length(steps, job.start_fraction)
         start = Fraction(self.clock.t, steps)
-        self.scheduler.share_job(job, initial_learners, self.settings.compensation, start, site)
+        self.scheduler.share_job(job, initial_learners, start, site)
         self.clock.pacing.start_counting(initial_learners, job.epochs / steps)
 
     @recorded

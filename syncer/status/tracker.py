@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
-from ...common.data.plan import FEW_CYCLES, SHORT_JOB_ADVICE
+from ...common.data.plan import FEW_CYCLES
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed
 from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Who
 from ...common.run import stored
@@ -382,21 +382,14 @@ def _planned_distinct_share(rounds: Rounds) -> float:
 
 
 def _short_job(rounds: Rounds) -> dict[str, str]:
-    """Return a warning if several learners have shared so few steps that the model may be worse than one machine's."""
-    steps = [row.local_steps or 0 for row in learner_rows(rounds) if row.tokens_merged and row.name != FORGOTTEN]
-    if rounds.shared is None or len(steps) < 2:
+    """Return a warning if several learners have merged so rarely that the model may be worse than one machine's."""
+    contributors = [row for row in learner_rows(rounds) if row.tokens_merged and row.name != FORGOTTEN]
+    if rounds.shared is None or len(contributors) < 2 or _cycle(rounds) >= FEW_CYCLES:
         return {}
-    # Containers return from a pause under new names, each with a part of the steps. Then only the plan is reliable.
-    may_have_paused = rounds.term > 1
-    planned_steps = rounds.settings.steps - rounds.settings.start_step
-    most_steps = max(*steps, planned_steps) if may_have_paused else max(steps)
-    if rounds.shared.job.are_too_few(most_steps):
-        cause = f"each learner took at most {most_steps} steps"
-    elif _cycle(rounds) < FEW_CYCLES:
-        cause = f"the whole model was merged fewer than {FEW_CYCLES} times"
-    else:
-        return {}
-    message = f"{cause}, and a job this short can end with a higher loss than on one machine; {SHORT_JOB_ADVICE}"
+    message = (
+        f"the whole model was merged fewer than {FEW_CYCLES} times, and a job this short can end with a higher loss "
+        "than on one machine; compare the two"
+    )
     return {"short_job": message}
 
 
