@@ -160,15 +160,14 @@ def test_both_callbacks_share_the_rows_and_scale_the_rate(tmp_path: Path, ranks:
     (tmp_path / "rows.py").write_text(EVERY_ROW)
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
     command = [sys.executable, *(torchrun if ranks > 1 else []), "rows.py"]
-    with start(tmp_path, "--compensation", "passes", "--", *command) as up:
+    with start(tmp_path, "--divide", "steps", "--", *command) as up:
         assert up.wait(5 * START_SECONDS) == 0, up.output
     logs = [[line.split() for line in file.read_text().splitlines()] for file in tmp_path.glob("rows-*.txt")]
     visits = Counter(row for log in logs for _, *rows in log for row in rows)
     assert (len(logs), len(visits), min(visits.values())) == (2 * ranks, 1203, 2), up.output
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
     assert summary["passes"] == pytest.approx(visits.total() / 1203, abs=0.05)
-    planned = 2 if ranks == 1 else 2 * 4 / 3  # with two ranks, the job is short enough for the floor on its steps
-    assert summary["passes"] < planned + 0.4
+    assert summary["passes"] < 2.4
     for rates in ([float(rate) for rate, *_ in log] for log in logs):
         assert max(rates) <= 1e-3
         assert sum(rates) / len(rates) > 0.55e-3, "the script's own decay has a mean of 0.5e-3"

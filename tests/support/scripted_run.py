@@ -16,6 +16,7 @@ from decoupled_diloco.common.config import RunSettings, SyncerConfig
 from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.hardware import Hardware
 from decoupled_diloco.common.net.messages import Message
+from decoupled_diloco.learner.data.row_division import row_limit_of
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.identity import Identity, Script
@@ -35,8 +36,10 @@ def new_model() -> nn.Module:
 
 
 class Learner(ScriptedLearner):
-    def __init__(self, network: VirtualNetwork, me: Identity, script: Callable[[Learner], object]) -> None:
-        super().__init__(network, me, script, new_model())
+    def __init__(
+        self, network: VirtualNetwork, me: Identity, script: Callable[[Learner], object], model: nn.Module
+    ) -> None:
+        super().__init__(network, me, script, model)
         self.progress: list[int] = []
 
     def train(
@@ -103,18 +106,21 @@ class Run:
         data_hash: str = "",
         *,
         hardware: Hardware | None = None,
+        model: nn.Module | None = None,
     ) -> Learner:
         layout = self.model.plan.layout
+        model = model or new_model()
+        declared = declared if isinstance(declared, Script) else Script(declared)
         me = Identity(
             run="run",
             name=name,
             incarnation=len(self.learners) + 1,
             layout=layout,
-            script=declared if isinstance(declared, Script) else Script(declared),
+            script=declared._replace(row_limit=row_limit_of(declared.job, model, ranks=1)),
             data_hash=data_hash,
             hardware=hardware or Hardware(name[:16]),
         )
-        self.learners.append(Learner(self.network, me, script))
+        self.learners.append(Learner(self.network, me, script, model))
         self.network.at(at, self.learners[-1].link.start)
         return self.learners[-1]
 

@@ -33,8 +33,11 @@ REMOVED = {
     *(f"settings.task.{name}" for name in ("revision", "lora", "lora_alpha", "lora_targets", "columns", "hold_out")),
     *(f"settings.task.{name}" for name in ("gradient_accumulation", "gradient_checkpointing", "eval_sequences")),
     *(f"settings.task.{name}" for name in ("model_commit", "model_signature")),
+    "settings.settings.compensation",
+    *(f"{record}.bookkeeping.rounds.division.progress.compensation" for record in ("checkpoint", "entry")),
+    *(f"{record}.bookkeeping.rounds.division.allocators.corpus.may_repeat=True" for record in ("checkpoint", "entry")),
 }
-"""The messages, records and fields of 0.8.0 that went with --model: the one exception to resuming earlier runs."""
+"""The messages, records and fields of 0.8.0 that went with --model and with the extra passes."""
 
 
 def unpack_run(release: Path, ending: str, place: Path) -> RunFolder:

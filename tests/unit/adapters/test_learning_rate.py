@@ -30,7 +30,8 @@ FOLLOWED: dict[str, Callable[[Any], Any]] = {
 
 
 def session_at(fraction: float) -> Any:
-    return SimpleNamespace(name="me", learning_rate=lambda _: 1.0, progress=Progress(fraction, 1))
+    adapter = SimpleNamespace(declare_schedule=lambda _: None)
+    return SimpleNamespace(name="me", learning_rate=lambda _: 1.0, progress=Progress(fraction, 1), adapter=adapter)
 
 
 def optimizer() -> torch.optim.Optimizer:

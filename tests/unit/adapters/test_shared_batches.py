@@ -13,7 +13,7 @@ import pytest
 import torch
 from decoupled_diloco.common.data.corpus import Corpus, Lease
 from decoupled_diloco.common.data.job import Job
-from decoupled_diloco.common.data.plan import JobShare, JobState, SharedJob
+from decoupled_diloco.common.data.plan import JobShare, JobState, RowLimit, SharedJob
 from decoupled_diloco.common.data.ranges import Range
 from decoupled_diloco.learner.data.batch_sampler import SharedBatches
 from decoupled_diloco.learner.state.work import LearnerProgress, ScheduleSnapshot
@@ -66,7 +66,9 @@ def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
     work, batches = LearnerProgress(), []
     work.declare(Job(steps=26, epochs=2, dataset_size=ROWS))
     lease = Lease(Corpus(key=-1, shard_rows=ROWS, is_table=True), (ranges,), is_last=True)
-    work.assign(ScheduleSnapshot(SharedJob.of(work.job, "auto"), JobState(0, 2, 1), JobShare(2, 0.5, 0, 13), lease))
+    work.assign(
+        ScheduleSnapshot(SharedJob.of(work.job, "batch", RowLimit()), JobState(0, 2, 1), JobShare(2, 0.5, 0, 13), lease)
+    )
     shared = SharedBatches(sampler, work, ROWS, run_seed=0)
     assert shared.checksum() is not None
     shared.reorders_epochs = True

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 from decoupled_diloco import Job, SettingError
-from decoupled_diloco.common.config import Compensation
-from decoupled_diloco.common.data.plan import SharedJob
+from decoupled_diloco.common.config import Divide
+from decoupled_diloco.common.data.plan import RowLimit, SharedJob
 
 
 @pytest.mark.parametrize("name", ["steps", "epochs", "dataset_size", "batch_size", "accumulation"])
@@ -63,19 +63,42 @@ def test_the_length_follows_from_what_is_given(job: Job, steps: int, epochs_per_
 
 
 @pytest.mark.parametrize(
-    ("job", "compensation", "is_shared"),
+    ("job", "divide", "row_fraction", "is_shared"),
     [
-        (Job(), "auto", False),
-        (Job(steps=500), "auto", False),
-        (Job(steps=501), "auto", True),
-        (Job(steps=501), "off", False),
-        (Job(steps=60, accumulation=2), "auto", True),
-        (Job(steps=60, accumulation=2), "passes", False),
-        (Job(steps=60, epochs=1), "off", True),
+        (Job(), "batch", 0.25, False),
+        (Job(steps=500), "batch", 1.0, False),
+        (Job(steps=500), "batch", 0.25, True),
+        (Job(steps=500), "steps", 0.25, False),
+        (Job(steps=501), "batch", 1.0, True),
+        (Job(steps=501), "steps", 1.0, True),
+        (Job(steps=60, accumulation=2), "batch", 1.0, True),
+        (Job(steps=60, accumulation=2), "steps", 1.0, False),
+        (Job(steps=60, epochs=1), "steps", 1.0, True),
     ],
 )
-def test_a_job_is_shared_if_that_can_end_it_sooner(job: Job, compensation: Compensation, *, is_shared: bool) -> None:
-    assert (SharedJob.of(job, compensation) is not None) == is_shared
+def test_a_job_is_shared_if_that_can_end_it_sooner(
+    job: Job, divide: Divide, row_fraction: float, *, is_shared: bool
+) -> None:
+    assert (SharedJob.of(job, divide, RowLimit(fraction=row_fraction)) is not None) == is_shared
+
+
+@pytest.mark.parametrize(
+    ("job", "learners", "steps", "says"),
+    [
+        (SharedJob(120, accumulation=4, row_limit=RowLimit(fraction=1 / 8, reason="rows")), 4, 120, "4 micro-batches"),
+        (SharedJob(120, accumulation=4, row_limit=RowLimit(fraction=1 / 8, reason="rows")), 5, 120, "divide the rows"),
+        (SharedJob(120, row_limit=RowLimit(fraction=1 / 8, reason="rows")), 1, 120, "pass --divide steps"),
+        (SharedJob(120, row_limit=RowLimit(fraction=1 / 2, reason="rows")), 4, 60, "fewer rows than there are"),
+        (SharedJob(120, row_limit=RowLimit(fraction=1 / 2, reason="batch_norm")), 8, 30, "batch norm needs 16 rows"),
+        (SharedJob(120, row_limit=RowLimit(reason="option")), 2, 60, "--divide steps keeps every batch whole"),
+        (SharedJob(120, accumulation=2, keeps_steps=True), 4, 120, "by training on more data"),
+    ],
+)
+def test_the_plan_says_what_is_divided_and_why(job: SharedJob, learners: int, steps: int, says: str) -> None:
+    plan = job.describe(learners)
+    assert job.global_steps(learners) == steps
+    assert says in plan
+    assert ("fewer steps than the script" in plan) == (steps < 120)
 
 
 def test_a_tiny_batch_from_a_peer_does_not_overflow() -> None:

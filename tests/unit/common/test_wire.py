@@ -32,7 +32,7 @@ from decoupled_diloco.common.data.corpus import (
     ReadCounts,
 )
 from decoupled_diloco.common.data.job import Job
-from decoupled_diloco.common.data.plan import JobShare, JobState, SharedJob
+from decoupled_diloco.common.data.plan import LIMIT_REASONS, JobShare, JobState, RowLimit, SharedJob
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.hardware import ALL_CORES, Hardware
 from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, pack, split
@@ -93,7 +93,8 @@ STREAMS = st.builds(
 TABLES = st.builds(
     Corpus, st.integers(-(2**32), -1), st.just(1), INCARNATIONS, st.just(True), st.just(1), st.just(()), COUNTS
 )
-JOB_SHARES = st.builds(JobShare, st.floats(1, 1e4), st.floats(0, 1), AMOUNTS, AMOUNTS)
+JOB_SHARES = st.builds(JobShare, st.floats(1, 1e4), st.floats(0, 1), AMOUNTS, AMOUNTS, st.booleans())
+ROW_LIMITS = st.builds(RowLimit, fraction=st.floats(1e-6, 1), reason=st.sampled_from(list(LIMIT_REASONS)))
 LEASES = st.builds(Lease, STREAMS | TABLES, tuples(RANGES, 2), *[st.booleans()] * 3, COUNTS, INCARNATIONS)
 READ_COUNTS = st.builds(ReadCounts, COUNTS, COUNTS, COUNTS, COUNTS)
 REPORTS = st.builds(
@@ -140,6 +141,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "echo": st.none() | SECONDS,
     "leaving": st.booleans(),
     "initial_learners": COUNTS,
+    "row_limit": ROW_LIMITS,
     "job": st.none()
     | st.builds(
         SharedJob,
@@ -150,6 +152,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
         COUNTS,
         AMOUNTS,
         INCARNATIONS,
+        ROW_LIMITS,
         st.booleans(),
         st.floats(0, 1),
         st.floats(0, 1),

@@ -105,12 +105,12 @@ def test_an_evaluation_loss_is_judged_whatever_the_training_loss_means() -> None
 
 
 @pytest.mark.parametrize("lr_scaled", [False, True])
-def test_the_advice_names_the_option_that_has_changed_the_rate(lr_scaled: bool) -> None:
+def test_the_advice_says_if_the_run_has_changed_the_rate(lr_scaled: bool) -> None:
     metrics = RunMetrics(run="r", state="finished", step=400, steps_total=400, lr_scaled=lr_scaled)
     rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss} for t, loss in [(0, 3.0), (400, 5.0)]]
     alert = judge(RunStatus(metrics=metrics, evaluations=rows), [], "r").alert
     assert alert is not None
-    assert ("--compensation off" in alert.message) == lr_scaled
+    assert ("held the peak rate for longer" in alert.message) == lr_scaled
 
 
 @pytest.mark.parametrize("repeats", [1, 4, 20])

@@ -59,7 +59,7 @@ def test_a_lone_learner_visits_each_row_once_per_epoch_while_its_rate_decays() -
 
 @pytest.mark.parametrize(("rows", "epochs"), [(401, 1), (400, 0.5), (202, 1.5), (2, 1), (1, 3), (400, 1e-9)])
 def test_learners_share_the_rows(rows: int, epochs: float) -> None:
-    run = Run(3, compensation="off")
+    run = Run(3, divide="steps")
     team = [add(run, rows, epochs) for _ in range(3)]
     run.finish(*run.learners)
     visits = Counter(row for seen in team for row in seen.rows)
@@ -76,9 +76,9 @@ def test_epochs_that_end_with_a_short_step_are_divided_without_missed_or_extra_r
     assert 40 <= min(visits.values()) <= max(visits.values()) <= 44
 
 
-@pytest.mark.parametrize(("compensation", "batch", "rate"), [("passes", 4, 1.0), ("auto", 2, 1 - 90 / 400)])
-def test_the_batch_and_the_rate_follow_the_runs_compensation(compensation: str, batch: int, rate: float) -> None:
-    run = Run(2, compensation=compensation)
+@pytest.mark.parametrize(("divide", "batch", "rate"), [("steps", 4, 1.0), ("batch", 2, 1 - 90 / 400)])
+def test_the_batch_and_the_rate_follow_what_the_run_divides(divide: str, batch: int, rate: float) -> None:
+    run = Run(2, divide=divide)
     seen, _ = add(run, 1600), add(run, 1600)
     run.finish()
     assert schedule(seen.fractions[90], 90) == pytest.approx(rate, abs=0.02)

@@ -199,13 +199,12 @@ def test_learners_with_different_batch_sizes_meet_the_first_ones_budget(lengths:
     assert trained == pytest.approx(2400, rel=0.03)
 
 
-@pytest.mark.parametrize(("shards", "shard_rows", "expected"), [(1000, 150, 1270), (16, 60, 960), (4, 200, 800)])
-def test_compensation_adds_only_unread_data(shards: int, shard_rows: int, expected: int) -> None:
-    corpus = Corpus([shard_rows] * shards, 800, 4, accumulation=1)
+def test_learners_that_take_fewer_steps_read_no_more_than_the_job() -> None:
+    corpus = Corpus([150] * 1000, 800, 4, accumulation=1)
     for name in "abcd":
         corpus.add(name, seconds=0.3)
     trained, distinct = corpus.finish()
-    assert 0.97 * expected <= distinct <= trained <= 1.03 * expected
+    assert 0.97 * 800 <= distinct <= trained <= 1.03 * 800
 
 
 @pytest.mark.parametrize("max_passes", [None, 1])

@@ -1,8 +1,7 @@
-"""How learners divide the gradient accumulation, and the rules for short jobs."""
+"""How learners divide the gradient accumulation."""
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import partial
@@ -14,10 +13,9 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import preset
 from decoupled_diloco.common.data.job import Job
-from decoupled_diloco.common.data.plan import SharedJob
 from decoupled_diloco.common.net.messages import Message
 from decoupled_diloco.common.run.tape import read_tape
-from diloco_lab.simulator.network import NetworkPath, VirtualStorage
+from diloco_lab.simulator.network import NetworkPath
 from diloco_lab.simulator.replay import replay_decisions
 from scripted_run import Learner, Run
 
@@ -77,11 +75,11 @@ class Script:
         )
         return self.run.add(name, job, train, at)
 
-    def finish(self, passes: float = 1.0) -> None:
+    def finish(self) -> None:
         """Run to the end, and check that every row was visited, and that the run has counted the passes."""
         self.run.finish()
         assert len(set(self.seen)) == self.rows
-        assert len(self.seen) / self.rows == pytest.approx(passes, rel=0.04)
+        assert len(self.seen) / self.rows == pytest.approx(1, rel=0.04)
         assert self.run.rounds.shared is not None
         assert self.run.rounds.shared.passes == pytest.approx(len(self.seen) / self.rows, abs=0.02)
 
@@ -110,13 +108,13 @@ def test_shares_change_when_a_learner_joins_and_dies() -> None:
     assert (sizes[0], sizes[60], sizes[-1]) == (8, 4, 8)
 
 
-def test_more_learners_than_micro_batches_compensate_for_the_rest() -> None:
+def test_more_learners_than_rows_take_fewer_steps_and_decay_later() -> None:
     script = Script(8)
     for name in "abcdefgh":
         script.add(name, 2)
-    script.finish(passes=2.0)
+    script.finish()
     assert {size for sizes in script.sizes.values() for size in sizes} == {1}
-    assert script.run.rounds.settings.steps == 250
+    assert script.run.rounds.settings.steps == 120
     assert script.rate_excess == pytest.approx(0.5, abs=0.02), "the rate holds its peak for half of the run"
 
 
@@ -136,66 +134,12 @@ def test_a_loop_that_resumes_between_multiples_takes_whole_steps() -> None:
     assert script.sizes["a"][:3] == [2, 8, 8]
 
 
-@pytest.mark.parametrize(
-    ("rows", "compensation", "passes", "size"),
-    [(1002, "auto", 1, 1), (1002, "passes", 1, 2), (400, "passes", 4 / 3, 2), (400, "off", 1, 2)],
-)
-def test_the_batch_is_divided_at_any_length_unless_an_option_keeps_it(
-    rows: int, compensation: str, passes: float, size: int
-) -> None:
-    script = Script(2, rows, compensation=compensation)
+@pytest.mark.parametrize(("rows", "divide", "size"), [(1002, "batch", 1), (1002, "steps", 2), (400, "steps", 2)])
+def test_the_batch_is_divided_at_any_length_unless_an_option_keeps_it(rows: int, divide: str, size: int) -> None:
+    script = Script(2, rows, divide=divide)
     script.add("a", 2), script.add("b", 2)
-    script.finish(passes)
+    script.finish()
     assert set(script.sizes["a"]) == {size}
-
-
-@pytest.mark.parametrize(("learners", "steps", "passes"), [(1, 120, 1), (2, 80, 4 / 3), (4, 72, 2.4)])
-def test_a_short_job_without_accumulation_keeps_most_of_its_steps(learners: int, steps: int, passes: float) -> None:
-    script = Script(learners, rows=120)
-    for name in "abcd"[:learners]:
-        script.add(name, 1)
-    script.finish(passes)
-    assert [len(sizes) for sizes in script.sizes.values()] == pytest.approx([steps] * learners, abs=4)
-
-
-@pytest.mark.parametrize(("learners", "is_replaced", "warns"), [(2, False, False), (2, True, False), (8, False, True)])
-def test_the_summary_warns_only_if_the_floor_is_missed(learners: int, *, is_replaced: bool, warns: bool) -> None:
-    script = Script(learners, rows=120, storage=VirtualStorage())
-    for name in "abcdefgh"[:learners]:
-        script.add(name, 1, seconds=1, dies_at=40 * is_replaced)
-        if is_replaced:  # as containers are after a pause
-            script.add(f"new-{name}", 1, seconds=1, at=80)
-    if is_replaced:
-        script.run.network.at(70, lambda: script.run.network.kill_syncer(1))
-    script.run.finish()
-    status = script.run.network.syncer.status.latest
-    assert status is not None
-    assert ("short_job" in status.run.warnings) == warns
-
-
-@pytest.mark.parametrize(
-    ("epochs", "script_steps", "learners", "steps", "warns"),
-    [
-        (1, 120, 2, 80, False),
-        (1, 120, 8, 38, True),
-        (1, 400, 2, 250, False),
-        (3, 120, 2, 80, False),
-        (3, 120, 4, 48, True),
-        (4, 120, 2, 60, True),
-        (1, 1001, 8, 316, False),
-        (1, 1001, 16, 158, False),
-    ],
-)
-def test_the_floor_on_steps_has_limits_on_passes_and_the_plan_says_so(
-    *, epochs: int, script_steps: int, learners: int, steps: int, warns: bool
-) -> None:
-    job = SharedJob(script_steps, epochs)
-    plan = job.describe(learners, "auto")
-    assert job.global_steps(learners, "auto") == steps
-    assert job.global_steps(learners, "off") == math.ceil(script_steps / learners)
-    assert f"global_step ends near {steps}" in plan
-    assert ("passes over the data" in plan) == (steps * learners > script_steps)
-    assert ("can end worse" in plan) == warns
 
 
 @pytest.mark.parametrize(
@@ -209,8 +153,8 @@ def test_the_floor_on_steps_has_limits_on_passes_and_the_plan_says_so(
         (600, 2, 2, {}, 600, 1),
         (600, 2, 4, {}, 300, 1),
         (600, 1, 2, {}, 300, 1),
-        (600, 1, 2, preset("paper", 2), 600, 1),
-        (60, 4, 2, {"compensation": "passes"}, 60, 4),
+        (600, 1, 2, preset("paper", 2), 300, 1),
+        (60, 4, 2, {"divide": "steps"}, 60, 4),
         (60, 4, 2, {"steps": 40}, 40, 4),
     ],
 )
@@ -271,4 +215,4 @@ def test_a_long_interval_names_the_option_that_keeps_the_batch_whole(
     script.run.finish(script.add("a", accumulation, seconds=0.05))
     clock = script.run.rounds.clock
     assert (clock.schedule.H > 24) == (path is not None)
-    assert ("--compensation passes" in clock.sync_choice) == advises
+    assert ("--divide steps" in clock.sync_choice) == advises

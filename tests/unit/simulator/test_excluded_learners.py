@@ -30,7 +30,7 @@ class Team:
         self, *, in_epochs: bool = False, should_fall: bool | None = True, eval_loss: float = 0, **options: Any
     ) -> None:
         self.eval_loss = eval_loss
-        self.run, self.in_epochs = Run(3, **{"sync_every": 4, "compensation": "off", **options}), in_epochs
+        self.run, self.in_epochs = Run(3, **{"sync_every": 4, **options}), in_epochs
         self.recovers_at = self.others_leave_at = math.inf
         self.rows: dict[str, list[int]] = {}
         job = Job(epochs=1, dataset_size=3 * STEPS, batch_size=1) if in_epochs else Job(steps=STEPS)

@@ -14,7 +14,6 @@ from scripted_run import Learner, Run
 
 STEPS = Job(steps=100)
 EPOCHS = Job(epochs=4, dataset_size=200, batch_size=4)
-"""With this many epochs, two learners make no extra passes."""
 
 
 def finished_after_a_lie(length: Job, **claims: Any) -> Run:

@@ -47,7 +47,7 @@ def test_epochs_over_shared_data_are_divided(
     # The lag of the progress depends on when heartbeats are sent, and announcing a new interval would shift them.
     monkeypatch.setattr("decoupled_diloco.common.config.FAST_LINK_SYNC_EVERY", 12)
     monkeypatch.setattr("decoupled_diloco.syncer.rounds.interval.MIN_CYCLE_SECONDS", 0)
-    run, length = Run(tape=tmp_path, compensation="off", **options), Script(Job(steps=160, epochs=2), shared)
+    run, length = Run(tape=tmp_path, **options), Script(Job(steps=160, epochs=2), shared)
     for at, name in enumerate("abcd"):
         run.add(name, length, lambda me: me.train(0.05, pause=1.0), at)
     run.finish(*run.learners)

@@ -13,19 +13,14 @@ from random import Random
 from typing import Any
 
 import pytest
-import scripted_run
-from decoupled_diloco.common.config import preset
 from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.tape import read_tape
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
 from logged import logged
-from scripted_run import Learner, LossyPath
+from scripted_run import Learner, LossyPath, Run
 from torch.utils.data import BatchSampler
-
-Run = partial(scripted_run.Run, compensation="off")
-"""Most tests count rows, which is easier without extra passes."""
 
 
 def warm_up_and_decay(fraction: float) -> float:
@@ -45,7 +40,7 @@ def prefetched(batches: Iterable[list[int]], depth: int) -> Iterator[list[int]]:
 class Script:
     """A training loop that records its rows and rates, in as many copies as a test adds."""
 
-    run: scripted_run.Run
+    run: Run
     rows: int = 2400
     epochs: float = 1
     seen: list[int] = field(default_factory=list)
@@ -183,7 +178,7 @@ def test_rows_below_the_quorum_are_trained_again() -> None:
 )
 def test_a_lone_learner_keeps_its_steps_and_schedule(rows: int, epochs: float, seconds: float) -> None:
     script, steps = (
-        Script(scripted_run.Run(1, storage=VirtualStorage(0.01)), rows, epochs),
+        Script(Run(1, storage=VirtualStorage(0.01)), rows, epochs),
         math.ceil(round(epochs * math.ceil(rows / 4), 9)),
     )
     script.add("a", seconds=seconds)
@@ -304,14 +299,14 @@ def test_the_sampler_needs_the_size_of_the_dataset() -> None:
 
 
 def test_four_learners_delay_the_decay_only_as_much_as_two() -> None:
-    script = Script(scripted_run.Run(4))
+    script = Script(Run(4))
     script.run.finish(*map(script.add, "abcd"))
     for fraction, rate in script.rates["c"][60:]:
         assert rate == pytest.approx(min(fraction / 0.1, 1, 2 * (1 - fraction) / 0.9), abs=0.04)
 
 
 def test_the_rate_changes_smoothly_as_learners_come_and_go() -> None:
-    script = Script(Run(1, compensation="passes"))
+    script = Script(Run(1))
     script.add("a"), script.add("b", at=30, at_step_50=leave)
     script.finish()
     rates = [rate for fraction, rate in script.rates["a"] if fraction > 0.5]
@@ -320,9 +315,8 @@ def test_the_rate_changes_smoothly_as_learners_come_and_go() -> None:
     assert rates[-1] < 0.01
 
 
-@pytest.mark.parametrize("options", [{"compensation": "off"}, {"steps": 100}, preset("paper", 2)])
-def test_other_runs_keep_the_rate_of_the_script(options: dict[str, Any]) -> None:
-    script = Script(scripted_run.Run(2, **options), rows=800)
+def test_a_run_with_a_length_of_its_own_keeps_the_rate_of_the_script() -> None:
+    script = Script(Run(2, steps=100), rows=800)
     script.run.finish(*map(script.add, "ab"))
     assert all(rate == warm_up_and_decay(fraction) for fraction, rate in script.rates["b"])
 
@@ -335,7 +329,7 @@ def test_a_run_from_a_checkpoint_shares_the_rest_of_the_epochs() -> None:
 
 
 def test_a_hung_learner_does_not_raise_the_rate_of_the_other() -> None:
-    script = Script(Run(2, limit_seconds=700, compensation="passes"))
+    script = Script(Run(2, limit_seconds=700))
     script.add("a"), script.add("b", at_step_50=lambda me: me.spend(1000))
     script.finish()
     fraction, rate = script.rates["a"][-100]
@@ -343,57 +337,21 @@ def test_a_hung_learner_does_not_raise_the_rate_of_the_other() -> None:
 
 
 def test_the_rate_recovers_after_a_learner_has_been_away() -> None:
-    script = Script(Run(2, compensation="passes"), rows=4800)
+    script = Script(Run(2), rows=4800)
     script.add("a"), script.add("b", at_step_50=leave), script.add("b", at=25)
     script.finish()
     assert next(rate for fraction, rate in script.rates["a"] if fraction > 0.5) == pytest.approx(1, abs=0.02)
 
 
-@pytest.mark.parametrize(("learners", "steps"), [(2, 300), (3, 263), (4, 250)])
-def test_more_than_two_learners_make_extra_passes(learners: int, steps: int) -> None:
-    script = Script(scripted_run.Run(learners))
+@pytest.mark.parametrize(("learners", "steps"), [(2, 300), (3, 200), (4, 150)])
+def test_learners_with_whole_batches_divide_the_steps_and_make_no_extra_passes(learners: int, steps: int) -> None:
+    script = Script(Run(learners, divide="steps"))
     team = [script.add(name) for name in "abcd"[:learners]]
-    script.finish(max_passes=1.01 * learners * steps / 600)
+    script.finish()
     assert script.run.rounds.settings.steps == steps
     assert [each.session.local_steps for each in team] == pytest.approx([steps] * learners, rel=0.03)
     progress = [fraction * steps for fraction, _ in script.rates["a"]]
     assert progress == pytest.approx(range(len(progress)), abs=10), "the others report every ten steps"
-    assert script.run.rounds.shared is not None
-    assert script.run.rounds.shared.planned_passes == pytest.approx(len(script.seen) / script.rows, abs=0.02)
-
-
-@pytest.mark.parametrize(
-    ("third", "steps"),
-    [
-        ({"at": 12}, 120 + 360 * 1.31 / 3),
-        ({"seconds": 0.3}, 600 * 1.108 / 2.333),
-        ({"at_step_50": leave}, 50 + (600 - 150 / 1.31) / 2),
-    ],
-    ids=["late", "slow", "leaver"],
-)
-def test_extra_passes_follow_the_learners(third: dict[str, Any], steps: float, tmp_path: Path) -> None:
-    script = Script(scripted_run.Run(2, tape=tmp_path))
-    first, _, _ = script.add("a"), script.add("b"), script.add("c", **third)
-    script.finish(max_passes=1.2)
-    assert first.session.local_steps == pytest.approx(steps, rel=0.02)
-    assert first.session.local_steps < 300, "any third learner shortens the run"
-    assert replay_decisions(read_tape(tmp_path)).complete
-
-
-def test_extra_passes_survive_a_restart() -> None:
-    script = Script(scripted_run.Run(3, storage=VirtualStorage(0.01)))
-    script.add("a"), script.add("b"), script.add("c")
-    script.run.network.at(8, partial(script.run.network.kill_syncer, 3))
-    script.finish(max_passes=1.34)
-    assert len(script.seen) > 1.27 * script.rows
-
-
-@pytest.mark.parametrize("survivor", "ad")
-def test_rows_of_an_extra_pass_do_not_replace_those_of_dead_learners(survivor: str) -> None:
-    script = Script(scripted_run.Run(4), rows=1200)
-    for name in "abcd":
-        script.add(name, at_step_50=(lambda _: False) if name == survivor else die)
-    script.finish(max_passes=1.6)
 
 
 @pytest.mark.parametrize("restarted", ["a", "ab", "c"])

@@ -17,8 +17,8 @@ from decoupled_diloco.common.data.corpus import (
 from decoupled_diloco.common.net.frames import pack
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.schema import MAX_COUNT, parse
-from decoupled_diloco.syncer.rounds.membership import Membership
 from decoupled_diloco.syncer.rounds.division import WorkScheduler
+from decoupled_diloco.syncer.rounds.membership import Membership
 from hypothesis import given
 from hypothesis import strategies as st
 from records import reread

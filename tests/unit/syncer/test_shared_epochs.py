@@ -12,8 +12,8 @@ from decoupled_diloco.common.data.ranges import Range, split
 from decoupled_diloco.common.net import frames
 from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.common.schema import MAX_COUNT
-from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.division import EXPIRY_STEPS
+from decoupled_diloco.syncer.rounds.rounds import Rounds
 from records import reread
 from rounds_driver import SIZES, RoundsDriver, Worker, driven
 
