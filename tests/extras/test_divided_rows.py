@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from contextlib import ExitStack
 from pathlib import Path
 from statistics import mode
 
@@ -21,7 +22,6 @@ import os, pathlib, signal, sys, time, torch
 from torch.utils.data import DataLoader
 
 framework, *traits = sys.argv[1:]
-is_second = os.environ["DILOCO_COPY"] == "2"
 workers = 2 if "workers" in traits else 0
 rows = [{{"x": torch.full((4,), row / {ROWS}), "row": row}} for row in range({ROWS})]
 steps = 0
@@ -36,7 +36,7 @@ class Stream(torch.utils.data.IterableDataset):
 def loss_of(layer, x, row):
     global steps
     steps += 1
-    if "killed" in traits and is_second and steps == 60 and not os.path.exists("killed"):
+    if "killed" in traits and steps == 60 and not os.path.exists("killed"):
         pathlib.Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
     with open(f"rows-{{os.getpid()}}.txt", "a") as log:
@@ -45,7 +45,7 @@ def loss_of(layer, x, row):
     return {{"loss": layer(x).square().mean()}}
 
 def wait_if_late():
-    while "late" in traits and is_second and not any(f.stat().st_size > 2000 for f in pathlib.Path().glob("rows-*")):
+    while "second" in traits and not any(f.stat().st_size > 2000 for f in pathlib.Path().glob("rows-*")):
         time.sleep(0.1)
 
 dataset = Stream() if "stream" in traits else rows
@@ -108,10 +108,13 @@ def train(place: Path, *arguments: str, ranks: int = 1) -> list[list[list[str]]]
     (place / "train.py").write_text(SCRIPT)
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
     command = [sys.executable, *(torchrun if ranks > 1 else []), "train.py", *arguments]
-    options = ["--learners=2", "--device=cpu", f"--broker-port={free_port()}", "--no-dashboard"]
-    if "late" in arguments:
-        options.append("--wait-for=1")
-    with Process(place, "up", *options, "--", *command) as up:
+    port = free_port()
+    is_late = "late" in arguments
+    options = [f"--learners={1 if is_late else 2}", "--device=cpu", f"--broker-port={port}", "--no-dashboard"]
+    with ExitStack() as stack:
+        up = stack.enter_context(Process(place, "up", *options, "--", *command))
+        if is_late:
+            stack.enter_context(Process(place, "learner", f"--broker=tcp://127.0.0.1:{port}", "--", *command, "second"))
         assert up.wait(5 * START_SECONDS) == 0, up.output
     logs = [[line.split() for line in file.read_text().splitlines()] for file in place.glob("rows-*.txt")]
     visits = Counter(row for log in logs for batch in log for row in batch)
