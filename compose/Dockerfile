@@ -40,8 +40,7 @@ RUN if [ -n "${COMPILER}" ]; then \
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 RUN pip install --index-url "${TORCH_INDEX}" "torch>=2.6,<2.14"
 COPY constraints.txt compose/requirements-broker.txt compose/requirements-learner.txt /requirements/
-ARG EXTRA=""
-RUN pip install -c /requirements/constraints.txt -r /requirements/requirements-learner.txt ${EXTRA}
+RUN pip install -c /requirements/constraints.txt -r /requirements/requirements-learner.txt
 # What the user's own command needs. It is not constrained, because tools such as LLaMA-Factory pin other versions.
 ARG PACKAGES=""
 RUN if [ -n "${PACKAGES}" ]; then pip install ${PACKAGES}; fi

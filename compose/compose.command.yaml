@@ -1,5 +1,5 @@
 # Overlay: each learner runs your own command in your project's folder. A Trainer joins the run automatically.
-#   DILOCO_PROJECT=$PWD/project DILOCO_PACKAGES="trl peft" DILOCO_COMMAND="trl sft --config sft.yaml" \
+#   DILOCO_PROJECT=$PWD/chats DILOCO_PACKAGES="trl peft" DILOCO_COMMAND="trl sft --config sft.yaml" \
 #     docker compose -f compose/compose.yaml -f compose/compose.command.yaml up --build
 services:
   syncer:

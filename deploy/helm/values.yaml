@@ -8,7 +8,7 @@ imagePullSecrets: []
 # The run's name. Defaults to the release's name.
 run: ""
 
-# Options of `diloco syncer` in camel case, such as {steps: 1000, syncEvery: 50, model: gpt2, lora: 8}.
+# Options of `diloco syncer` in camel case, such as {steps: 1000, syncEvery: 50}.
 # Once the run has started, only its length can change: `steps`, `epochs` or `maxTime`.
 settings: {}
 
@@ -37,7 +37,7 @@ learner:
   replicas: 2
   # Your own image, with this package installed. Defaults to `image`.
   image: ""
-  # Your own script, such as [torchrun, --standalone, --nproc-per-node, gpu, train.py]. Defaults to the built-in task.
+  # Your own command, such as [python, train.py] or [trl, sft, --config, sft.yaml]. Defaults to the built-in task.
   command: []
   # GPUs per learner, and their resource name, such as amd.com/gpu or nvidia.com/mig-1g.10gb.
   gpus: 0

@@ -23,7 +23,6 @@ device=cpu
 [[ -n ${SLURM_JOB_GPUS:-} ]] && device=cuda
 export DILOCO_DEVICE=${DILOCO_DEVICE:-$device}
 export DILOCO_SAVE_MODEL=${DILOCO_SAVE_MODEL:-false} # the hub saves it on the shared file system
-export DILOCO_SHARE_MODEL=${DILOCO_SHARE_MODEL:-true} # the hub is your own, and has no learner to seed it
 export PET_STANDALONE=1 # if COMMAND is torchrun, it takes a free port instead of 29500
 
 start_learner() {

@@ -68,7 +68,6 @@ def test_a_requeued_learner_hands_in_its_last_deltas_and_rejoins(slurm: Cluster,
 
     assert [job.wait() for job in (requeued, other, hub)] == [("COMPLETED", 0, 1), *[("COMPLETED", 0, 0)] * 2]
     assert DELIVERED in requeued.output
-    assert "state_restored" in requeued.output
     assert any(row["contributors"] == 3 for row in events(tmp_path, "merged")), "no last delta was merged"
     folder = RunFolder(tmp_path / "runs" / "it")
     assert folder.has_finished(360)

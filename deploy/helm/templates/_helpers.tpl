@@ -93,12 +93,12 @@ secret:
 {{ kindIs "string" . | ternary . (toJson .) }}
 {{- end }}
 
-{{/* A map of settings as options: {syncEvery: 50, holdOut: false} gives --sync-every=50 and --no-hold-out. */}}
+{{/* A map of settings as options: {syncEvery: 50, excludeOutliers: false} gives --sync-every=50 and --no-exclude-outliers. */}}
 {{- define "diloco.options" -}}
 {{- range $name, $value := . }}
 {{- if not (kindIs "bool" $value) }}
 - {{ printf "--%s=%s" (kebabcase $name) (include "diloco.word" $value) | quote }}
-{{- else if has $name (list "excludeOutliers" "holdOut") }}
+{{- else if eq $name "excludeOutliers" }}
 - --{{ ternary "" "no-" $value }}{{ kebabcase $name }}
 {{- else if $value }}
 - --{{ kebabcase $name }}
@@ -108,9 +108,7 @@ secret:
 
 {{- define "diloco.syncerOptions" -}}
 {{- $settings := deepCopy .Values.settings }}
-{{- if $settings.model }}
-{{- $settings = omit $settings "data" }}
-{{- else if and .Values.learner.command (not (hasKey $settings "ownModel")) }}
+{{- if and .Values.learner.command (not (hasKey $settings "ownModel")) }}
 {{- $settings = set $settings "ownModel" true }}
 {{- end }}
 {{- include "diloco.options" (set $settings "run" (include "diloco.run" .)) | trim }}

@@ -35,13 +35,9 @@ template:
           - learner
           - --device={{ if not $learner.gpus }}cpu{{ else if hasPrefix "gpu.intel.com/" $learner.gpuResource }}xpu{{ else }}cuda{{ end }}
           - --notice-seconds={{ sub $learner.terminationGracePeriodSeconds 5 }}
-          - --no-save-state # a replacement pod would not find it
           - --no-save-model # it would be deleted with the pod
           - --dir=/tmp
-          {{- if and .Values.hub.enabled .Values.settings.model }}
-          - --share-model # with this release's own syncer
-          {{- end }}
-          {{- include "diloco.options" (pick .Values.settings "data" "model") | nindent 10 }}
+          {{- include "diloco.options" (pick .Values.settings "data") | nindent 10 }}
         {{- end }}
         envFrom: {{ toJson $learner.envFrom }}
         env:

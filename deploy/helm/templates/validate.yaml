@@ -12,8 +12,8 @@
 {{- if and (not .hub.enabled) (not .keys.existingSecret) }}
 {{- fail "without a hub, set keys.existingSecret to a Secret that holds the run's learner.key" }}
 {{- end }}
-{{- if and (not .hub.enabled) (omit .settings "data" "model") }}
-{{- fail "without a hub, the settings come from the run; only settings.data and settings.model can be set" }}
+{{- if and (not .hub.enabled) (omit .settings "data") }}
+{{- fail "without a hub, the settings come from the run; only settings.data can be set" }}
 {{- end }}
 {{- if and .storage.url .storage.existingClaim }}
 {{- fail "set either storage.url or storage.existingClaim" }}
