@@ -1,15 +1,17 @@
-"""compose.command.yaml: an unchanged Lightning script as the learners' command."""
+"""compose.command.yaml: scripts and training tools as the learners' command."""
 
 from __future__ import annotations
 
 import json
+import re
+import shlex
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from composed import FILE, Project
+from composed import FILE, ROOT, Project
 from waiting import wait_for
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(1200)]
@@ -61,6 +63,24 @@ def test_the_replicas_of_an_unchanged_script_train_one_model(place: Path, build_
     assert (summary["state"], summary["steps"]) == ("finished", 120)
     first, second = (file.read_text() for file in place.glob("*.result"))
     assert first == second
+
+
+def test_the_pages_recipe_fine_tunes_an_adapter(place: Path, build_files: list[str]) -> None:
+    page = (ROOT / "docs" / "operate" / "compose.md").read_text("utf-8")
+    (settings,) = re.findall(r"\$PWD/chats (.*) docker compose", page)
+    variables = dict(word.removeprefix("DILOCO_").split("=") for word in shlex.split(settings))
+    shutil.copytree(EXAMPLES / "chats", place, dirs_exist_ok=True)
+    place.chmod(0o777)
+    files = [FILE, "compose/compose.command.yaml", *build_files]
+    with Project(small=False, files=files, project=str(place), **variables) as project:
+        project.compose("build", "learner", seconds=600)
+        project.compose("up", "--no-build", seconds=600)
+        assert {each["State"]["ExitCode"] for each in project.containers()} == {0}
+        summary = json.loads(project.result("summary.json"))
+    assert summary["state"] == "finished"
+    assert [row["tokens_merged"] > 0 for row in summary["learners"]] == [True, True]
+    assert summary["training_loss"] < 0.5, "it starts above 2"
+    assert (place / "adapter" / "adapter_model.safetensors").is_file()
 
 
 def test_the_pretraining_example_meets_its_budget(place: Path, build_files: list[str]) -> None:
