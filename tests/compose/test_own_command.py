@@ -79,7 +79,7 @@ def test_the_pages_recipe_fine_tunes_an_adapter(place: Path, build_files: list[s
         summary = json.loads(project.result("summary.json"))
     assert summary["state"] == "finished"
     assert [row["tokens_merged"] > 0 for row in summary["learners"]] == [True, True]
-    assert summary["training_loss"] < 0.5, "it starts above 2"
+    assert summary["logged"]["eval_loss"]["value"] < 0.5, "the training loss starts at about 2"
     assert (place / "adapter" / "adapter_model.safetensors").is_file()
 
 
