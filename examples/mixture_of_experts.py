@@ -23,7 +23,7 @@ def new_model():
 def balancing_loss(router_logits):
     """Return the Switch Transformer loss of each layer, summed.
 
-    The model's own `aux_loss` pools all layers, so that imbalances in different layers can cancel out.
+    The model's own auxiliary loss pools all layers, so that imbalances in different layers can cancel out.
     """
     return sum(EXPERTS * shares(logits) @ logits.softmax(-1).mean(0) for logits in router_logits)
 
