@@ -22,7 +22,7 @@ setup: |
   set -e
   export PATH=$PATH:~/.local/bin # SkyPilot installs uv there
   uv venv --allow-existing --python 3.11 ~/diloco
-  uv pip install --python ~/diloco --constraint constraints.txt '.[fast,huggingface]'
+  uv pip install --python ~/diloco --constraint constraints.txt '.[fast]'
 
 run: |
   source ~/diloco/bin/activate

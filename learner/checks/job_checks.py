@@ -62,7 +62,7 @@ def announce_length(me: Identity, heartbeat: SyncerHeartbeat, settings: RunSetti
     learner = me.name
     job = me.script.job
     own = job.total_steps
-    learners = max(1, heartbeat.initial_learners)
+    learners = max(1, heartbeat.initial_learners, len(heartbeat.assignments))
     if (budget := heartbeat.time_budget) is not None and not heartbeat.model_hash:
         left = format_duration(max(0.0, budget.max_seconds - budget.used_seconds))
         log.info("time_limit", learner=learner, message=f"the run ends within {left}, even if it has steps left")

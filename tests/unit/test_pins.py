@@ -46,8 +46,7 @@ def test_only_the_linters_have_upper_bounds() -> None:
 def test_the_huggingface_extra_accepts_the_versions_that_llama_factory_installs() -> None:
     installed = {"datasets": "4.0.0", "huggingface-hub": "1.33.0", "peft": "0.18.1", "transformers": "5.6.0"}
     for declared in map(Requirement, PROJECT["optional-dependencies"]["huggingface"]):
-        # LLaMA-Factory does not install socksio. The other two are security floors, which apply in any case.
-        if declared.name not in ("socksio", "jinja2", "pyarrow"):
+        if declared.name != "socksio":  # LLaMA-Factory does not install it
             assert installed[declared.name] in declared.specifier, declared
 
 

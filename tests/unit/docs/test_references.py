@@ -21,6 +21,7 @@ BESIDE = ("compose", "tests", "deploy", "docs", "examples", "scripts")
 FOLDERS = sorted({*BESIDE, *(path.parent.name for path in ROOT.glob("*/__init__.py"))})
 DOCS = [path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "results"]
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS, ROOT / "examples" / "README.md"])
+CURRENT_PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]  # which also names what was removed
 SOURCES = [
     path
     for path in [*ROOT.glob("*.py"), *(path for folder in FOLDERS for path in sorted((ROOT / folder).rglob("*.py")))]
@@ -215,12 +216,11 @@ def test_commands_that_are_named_exist() -> None:
 
 
 def test_options_that_are_named_exist() -> None:
-    assert stale(unknown_options) == []
+    assert stale(unknown_options, CURRENT_PAGES) == []
 
 
 def test_names_between_backticks_are_in_the_code() -> None:
-    current = [page for page in PAGES if page.name != "CHANGELOG.md"]  # it also names what was removed
-    assert stale(unknown_names, [*current, *CODE]) == []
+    assert stale(unknown_names, [*CURRENT_PAGES, *CODE]) == []
 
 
 def test_redis_keys_are_those_of_the_registry() -> None:

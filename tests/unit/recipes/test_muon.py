@@ -1,4 +1,4 @@
-"""--inner-optimizer muon. Restarts are tested in test_saved_state.py, and Hugging Face models in tests/extras."""
+"""--inner-optimizer muon."""
 
 from __future__ import annotations
 
