@@ -1,7 +1,15 @@
-"""A learner's part of the run's work: its share of the job and of the batch, and its readers' rows. No I/O.
+"""Tracks what the syncer has assigned to this learner, and how much of it the optimizer steps have done. No I/O.
 
-The share and a table's lease change only at step boundaries. All ranks of a mesh therefore take the same number of
-micro-batches, and draw the same positions.
+An assignment has a *share* of the job (the training that the script would do alone), which sets the learner's batch
+size, and a *lease*: the ranges of positions to read next. A *position* is an index into the shuffled dataset that keeps
+counting across epochs. It is *drawn* when the loader reads it, and *trained* once a step has used it.
+
+Example: the script's batch has 32 rows, and this learner has half of it, and a lease of the positions 100 to 163. Its
+loader prefetches three batches of 16, and so draws 100 to 147. The first step counts as half a *full step*, and marks
+100 to 115 as trained. The next heartbeat reports only those, so if the learner then dies, others get the rest.
+
+The share, and the lease of a map-style dataset (`table` in names), change only between steps. All ranks of a learner
+therefore take the same number of micro-batches, and draw the same positions.
 """
 
 from __future__ import annotations
@@ -26,12 +34,12 @@ SMOOTHING_STEPS = 20
 MAX_PREFETCH_STEPS = 256
 """If a loader is more steps ahead of training than this, the job's `batch_size` is reported as wrong."""
 MAX_LEFT_OVER = 0.75
-"""The ratio of still queued to trained rows at the end of an epoch above which the job's `batch_size` must be wrong.
-Ignoring gradient accumulation gives at least 1, while the steps that a gradient scaler skips give far less."""
+"""If an epoch ends with more untrained draws than this per trained row, the job's `batch_size` is reported as wrong.
+Leaving out gradient accumulation gives at least 1, while the steps that a gradient scaler skips give far less."""
 
 
 class ScheduleSnapshot(NamedTuple):
-    """What a syncer's heartbeat says about one learner's work. `job` and `state` are None unless the job is shared."""
+    """One learner's assignment, from a syncer's heartbeat. `job`, `state` and `share` need a shared job."""
 
     job: SharedJob | None = None
     state: JobState | None = None
@@ -42,30 +50,35 @@ class ScheduleSnapshot(NamedTuple):
 
     @classmethod
     def of(cls, heartbeat: SyncerHeartbeat, who: Who) -> ScheduleSnapshot:
-        own = next((each for each in heartbeat.assignments if (each.name, each.incarnation) == who), None)
+        """Extract the assignment of the learner `who` from a heartbeat, which has those of all learners."""
+        assignments = heartbeat.assignments
+        own = next((assignment for assignment in assignments if (assignment.name, assignment.incarnation) == who), None)
         job, state = (heartbeat.job, heartbeat.job_state) if heartbeat.job and heartbeat.job_state else (None, None)
         if own is None:
             return cls(job, state)
         share = own.share if job else None
-        learners = sum(each.share is not None for each in heartbeat.assignments)
+        learners = sum(assignment.share is not None for assignment in assignments)
         if share is not None:
-            # Never assume that the others are faster. After two steps of compiling, the syncer may believe that they
-            # are fifty times as fast, and a few ordinary steps would then move this learner's schedule to its end for
-            # good. A learner that really is slow loses nothing, because heartbeats update it during its steps.
+            # refine() multiplies this learner's steps by `speedup`, and never goes back. After two slow steps of
+            # compiling, `speedup` may be 50, and a few ordinary steps would then end the learning rate schedule. The
+            # cap does not harm a learner that really is slow, because heartbeats update its progress during its steps.
             share = share.replace(speedup=min(share.speedup, learners))
         return cls(job, state, share, own.lease, learners)
 
 
 class LearnerProgress:
-    """Sizes a learner's steps, and records what they have trained on. Thread-safe, for loaders that prefetch.
+    """Applies a learner's assignment, and records what its steps have trained on. Thread-safe, for prefetching loaders.
+
+    Samplers call new_iteration() and draw(). After each optimizer step, the mailbox calls assign() and count_step().
 
     Attributes:
         job: What this learner's script would do alone.
-        schedule: As of the last step boundary.
-        table: The rows of the job's dataset.
-        shard_queues: The rows of this process's readers of shards.
-        report: What this learner has read, for its heartbeats; None if the script chooses its own rows.
-        is_miscounted: Whether the loader has drawn far more or fewer rows of the table than the job implies.
+        sizer: Turns the share into a number of micro-batches, and of rows in each.
+        schedule: The assignment that was last passed to assign().
+        table: The leased, drawn and trained positions of a map-style dataset.
+        shard_queues: The same for shards or a stream: one queue for each loader worker of this rank, or just one.
+        report: What this learner has read, for its heartbeats; None as long as the script chooses its own rows.
+        is_miscounted: Whether the loader has drawn far more or fewer rows than the job's `batch_size` implies.
     """
 
     def __init__(self) -> None:
@@ -78,24 +91,25 @@ class LearnerProgress:
         self.report: DataReport | None = None
         self.is_miscounted = False
         self._full_steps = 0.0
-        """The sum of `batch_share` over all steps."""
+        """The steps so far, each weighted by its fraction of the script's batch."""
         self._step_rows: int | None = None
-        """The exact number of the table's rows in the current step, if the sampler knows it."""
-        self._largest_step = 0
-        self._skipped = 0
+        """The exact number of positions that the current step trains on, if the sampler has declared it."""
+        self._max_step_rows = 0
+        self._skipped_rows = 0
         """The rows of this epoch that count as trained although the loader never read them, as with `drop_last`."""
-        self._completed = 0
+        self._epoch_rows = 0
         """The number of rows that were drawn and trained on in the current pass over the loader."""
-        self._estimate = 0.0
+        self._global_step = 0.0
         """The highest estimate of the global step so far, which keeps the reported progress from going backward."""
-        self._learners = 1.0
-        """A moving average of the number of learners, so that the learning rate never jumps."""
+        self._smoothed_learners = 1.0
+        """A moving average of `JobState.learners`, so that the learning rate does not jump when a learner joins."""
 
     def declare(self, job: Job) -> None:
         self.job = job
         self.sizer = BatchSizer(job.accumulation)
 
     def assign(self, schedule: ScheduleSnapshot) -> None:
+        """Apply a new share and lease between steps. learner/data/reader.py applies the leases of shards instead."""
         with self.lock:
             self.schedule = schedule
             self.sizer.follow(schedule.job, schedule.share)
@@ -114,7 +128,7 @@ class LearnerProgress:
             steps_before = self._full_steps
             self._full_steps += self.sizer.batch_share
             if self.schedule.state is not None:
-                self._learners += (self.schedule.state.learners - self._learners) / SMOOTHING_STEPS
+                self._smoothed_learners += (self.schedule.state.learners - self._smoothed_learners) / SMOOTHING_STEPS
             for queue in self.shard_queues:
                 queue.complete(len(queue.drawn))
             if self.reads_table:
@@ -122,14 +136,14 @@ class LearnerProgress:
                 self._complete_rows(round_up(self._full_steps * self.step_work) - rows_before)
                 self.report = DataReport(self.table.trained)
             elif self.report is not None and self.report.drawn:
-                # The report has the draws of all ranks, and they may not exchange another if this step is the last.
+                # The report covers all ranks. Update it here, since they may not exchange another after the last step.
                 trained = tuple(joined(sorted([*self.report.trained, *self.report.drawn])))
                 self.report = self.report.replace(trained=trained, drawn=())
             self.sizer.end_step()
 
     @property
     def step_work(self) -> float:
-        """The work in the script's whole batch, in the unit of `SharedJob.total` or else in positions of the table."""
+        """The work in one full step: in positions, or in the unit of `SharedJob.total` if the job is shared."""
         if (shared := self.schedule.job) is not None:
             return shared.step_work(shared.epochs_per_step(self.job))
         return self.table_size * min(self.job.epochs_per_step, 1.0)
@@ -147,7 +161,12 @@ class LearnerProgress:
             return self._full_steps >= share.last_step - 1e-6
 
     def refine(self, announced: Progress) -> Progress:
-        """Advance `announced` by the work that the syncer has not counted yet, assuming that all learners kept pace."""
+        """Return the run's progress, including an estimate of the work that the syncer has not counted yet.
+
+        That keeps the learning rate moving between heartbeats. The others are assumed to keep pace: with a `speedup` of
+        2, each row of this learner counts twice. The estimate never decreases, and stops short of the job's last step.
+        Without a shared job, the result is `announced`.
+        """
         with self.lock:
             job, state, share, *_ = self.schedule
             if job is None or state is None or not announced.steps:
@@ -161,12 +180,17 @@ class LearnerProgress:
                 own_steps = max(0.0, self._full_steps - share.counted_steps)
                 uncounted = share.speedup * own_steps * self.step_work / state.epoch_factor
             steps = min(job.steps_in(state.done + uncounted), job.steps - 1)
-            self._estimate = max(self._estimate, announced.exact, steps * announced.steps / job.steps)
+            self._global_step = max(self._global_step, announced.exact, steps * announced.steps / job.steps)
             return Progress(
-                self._estimate, announced.steps, self._learners, announced.due, job.start_fraction, job.start_delay
+                self._global_step,
+                announced.steps,
+                self._smoothed_learners,
+                announced.due,
+                job.start_fraction,
+                job.start_delay,
             )
 
-    # --- the table ---------------------------------------------------------------------------------------------------
+    # --- map-style datasets ------------------------------------------------------------------------------------------
     @property
     def table_size(self) -> int:
         """The positions in an epoch of this learner's dataset, or 0 if the run cannot lease them."""
@@ -177,14 +201,19 @@ class LearnerProgress:
 
     @property
     def reads_table(self) -> bool:
+        """Whether a sampler has begun to draw leased positions of a map-style dataset."""
         return self.report is not None and self.report.corpus is None
 
     def new_iteration(self, *, follows_epoch: bool) -> Drawn:
-        """Return the draws of a new iterator over the table. `follows_epoch`: the previous one was read to its end."""
+        """Begin a pass over the loader, and return the queue that its iterator passes to draw().
+
+        Each iterator has its own queue, so that rows that a script only peeks at, or evaluates on, are drawn again.
+        `follows_epoch` says that the previous iterator was read to its end, so its last draws may carry over.
+        """
         with self.lock:
             self.report = self.report or DataReport()
-            completed = self._completed
-            self._completed = self._skipped = 0
+            completed = self._epoch_rows
+            self._epoch_rows = self._skipped_rows = 0
             if not follows_epoch:
                 return deque()
             # A loop that fetches one batch ahead begins the next epoch before it trains on the last batch.
@@ -195,7 +224,7 @@ class LearnerProgress:
             return deque()
 
     def next_position(self, drawn: Drawn) -> int | None:
-        """Switch to the iterator with these draws, and return its next position; None if the lease is used up."""
+        """Make `drawn` the queue that steps train on, and peek at its next position; None if the lease is used up."""
         with self.lock:
             self.table.switch_to(drawn)
             return self.table.next_position
@@ -218,16 +247,17 @@ class LearnerProgress:
             self._step_rows = max(0, len(self.table.drawn) - prefetched)
 
     def _complete_rows(self, mean_rows: int) -> None:
+        """Mark the oldest draws as trained: as many as the sampler has declared for this step, or else `mean_rows`."""
         available = len(self.table.drawn)
         rows = mean_rows if self._step_rows is None else min(self._step_rows, available)
         self._step_rows = None
         draws = min(rows, available)
-        self._completed += draws
-        # A loop may train on a copy of its batches, and its steps must count all the same.
-        self.table.complete(draws, undrawn_rows=self._skip(rows - draws, draws) if draws else rows)
+        self._epoch_rows += draws
+        # A step without any draws still counts in full, because a loop may train on batches that it has cached.
+        self.table.complete(draws, undrawn_rows=self._count_skipped_rows(rows - draws, draws) if draws else rows)
         self.is_miscounted |= len(self.table.drawn) > MAX_PREFETCH_STEPS * self.step_work
 
-    def _skip(self, missing: int, drawn: int) -> int:
+    def _count_skipped_rows(self, missing: int, drawn: int) -> int:
         """Return how many rows count as trained without being drawn, if a step lacks `missing` of its declared rows.
 
         `drop_last` or rounding makes an epoch fall short by about one step, and the run must not take more steps for
@@ -235,8 +265,8 @@ class LearnerProgress:
         """
         if self.sizer.batch_share < 1:
             return 0  # divided steps do not fit an epoch evenly, so the loader's last one may be short by any amount
-        self._largest_step = max(self._largest_step, drawn)
-        allowed = min(missing, self._largest_step + 1 - self._skipped)  # a fractional batch rounds up by one row
-        self._skipped += allowed
+        self._max_step_rows = max(self._max_step_rows, drawn)
+        allowed = min(missing, self._max_step_rows + 1 - self._skipped_rows)  # a fractional batch rounds up by one row
+        self._skipped_rows += allowed
         self.is_miscounted |= allowed < missing
         return allowed

@@ -1,18 +1,23 @@
-"""Leases the positions of a corpus to its readers, and remembers what is unread. See common/data/corpus.py for terms.
+"""Decides who reads which rows of a *corpus* (a map-style dataset, shards or a stream), and tracks the rest. No I/O.
 
-A lease holds about a minute of its reader's work, and less near the end, so that all readers finish together.
+Each row has a *position*: a number that keeps counting across shards and passes (common/data/corpus.py). A *reader* is
+a learner if the dataset is map-style, and otherwise one loader worker of one rank. Its *lease* is the ranges of
+positions that it reads next: typically a minute of its work, and less near the end, so that all finish together. A
+position is *unread* until a step has trained on it, and *free* if it is unread and no reader holds it.
 
-In a table, a reader takes the lowest free positions. Example: 900 rows remain, all leased to a. Then b joins, which is
-twice as fast. Its part is 600 rows, and since none are free, it takes them from the end of a's lease.
+With random access (a map-style dataset, `table` in names), a reader takes the lowest free positions. Example: the job's
+last 900 rows are all leased to a, which reads 10 per second. Then b joins, which reads 20. Together they need 30 s, so
+b should hold 600 rows. Since none are free, it takes them from the end of a's lease.
 
-Where seeking costs, a reader takes a whole shard that nobody else is in. If the pass has none left, readers share a
-shard in alternating pieces, and skip each other's. Example: a and b read the shards 0 and 1 of three. Then b dies at
-row 70, and a continues with shard 1 from that row, and with shard 2. When c joins, a is at row 10 of shard 2. It keeps
-the rows up to 20, c gets the next 30, a the 30 after those, and so on. Such a reader only moves forward within a pass,
-unless no other can reach a range, because many streams take a new order when they are opened again.
+With sequential access (shards and streams), reaching a row means reading its shard from the start. A reader therefore
+takes a whole shard that nobody else is in. If the pass has none left, readers share a shard in alternating pieces, and
+skip each other's. Example: a and b read the shards 0 and 1 of three. Then b dies at row 70, so a goes on to shard 1
+from that row, and to shard 2. It is at row 10 there when c joins. It keeps the rows that it may have read meanwhile,
+say up to 20. Then c gets the next 30, a the 30 after those, and so on. Within a pass, a reader goes back in a shard
+only for rows that no other will reach, because many streams take a new order when they are opened again.
 
-Both sides repeat their whole state in each heartbeat. A lost message, or a restart from a log entry that is a few
-seconds old, therefore needs no handling of its own.
+Learners and the syncer repeat their whole state in each heartbeat. A lost message, or a restart from a log entry that
+is a few seconds old, therefore needs no handling of its own.
 """
 
 from __future__ import annotations
@@ -30,13 +35,13 @@ from ...common.net.messages import Who
 from ...common.schema import Record
 
 REPORT_SECONDS = 2 * HEARTBEAT_SECONDS
-"""A reader of shards keeps its rows for this long and one more step, since it may have read them after its report."""
+"""How long a reader's report, and the new lease that answers it, may take together."""
 PIECES = 6
-"""A lease in a shard with other readers has this many pieces. Pieces that are still ahead of those can change hands."""
+"""In a shard with several readers, a lease is handed out in this many pieces, so that the readers alternate."""
 LOOKAHEAD_FRACTION = 0.6
-"""Shards are leased for at most this part of the time left, because a reader cannot return to help a slower one."""
+"""Shards are leased for at most this fraction of the time left, since a reader cannot go back to help a slower one."""
 MAX_SKIP_RATIO = 100
-"""A range that was left behind stays unread if reaching it would take over this many times as long as reading it."""
+"""A range that was left behind is given up if reaching it means skipping more than this many times its length."""
 MAX_UNREAD_RANGES = 4 * MAX_READERS
 
 
@@ -49,27 +54,31 @@ class ReadRate(NamedTuple):
     is_active: bool
     """False if the learner makes no progress, so that others may take all of its rows."""
     cursors: Sequence[int | None] = (None,)
+    """One entry per reader: its next position in its open shard, or None if it has none open."""
     drawn: Sequence[Range] = ()
+    """The ranges that its readers have read for the current step, but not trained on yet."""
     age_seconds: float = 0.0
-    """The time for which it has been reading since it reported those."""
+    """How long it has been reading since it reported `cursors` and `drawn`."""
 
 
 @dataclass
 class _Reader:
+    """One reader's lease (`ranges`, in reading order), speed and place in the corpus."""
+
     rate: ReadRate = ReadRate(1.0, 1.0, is_active=False)
     ranges: list[Range] = field(default_factory=list)
     cursor: int | None = None
     opened: set[int] = field(default_factory=set)
     """The unfinished shards that this reader has been in."""
     target: int = 0
-    """The number of rows that it should hold."""
+    """The number of rows that its lease should have, as of the latest refill."""
 
     @property
     def speed(self) -> float:
         return self.rate.rows_per_step / self.rate.step_seconds if self.rate.is_active else 0.0
 
     def rows_for(self, seconds: float) -> int:
-        """Return the rows of the whole steps that the reader takes in this time, and at least of one step."""
+        """Return the rows that it reads in this time, rounded up to one or more whole steps; 0 if it is inactive."""
         if not self.rate.is_active:
             return 0
         steps = max(1, math.ceil(min(seconds / self.rate.step_seconds, MAX_DATASET_SIZE) - 1e-6))
@@ -82,6 +91,7 @@ class _Reader:
 
     @property
     def committed_rows(self) -> int:
+        """The rows at the start of its lease that it may have read already, and that therefore stay with it."""
         return self.rows_for(self.committed_seconds)
 
 
@@ -98,12 +108,13 @@ class SavedAllocator(Record, frozen=True, kw_only=True):
 
 
 class Allocator:
-    """Divides one corpus among its readers.
+    """Divides one corpus among its readers. Each update calls mark_done(), set_rates() and refill(), in that order.
 
     Attributes:
         unread: The positions that no step has trained on, sorted. They include the leased ones.
-        rows_left: If the corpus is the table of a shared job: how many of the unread rows the job still needs.
+        rows_left: How many unread rows the shared job still needs, if this is its map-style dataset; otherwise None.
         counts: What has been read of the corpus.
+        learners: The readers of each learner.
     """
 
     def __init__(self, corpus: Corpus, first_position: int = 0) -> None:
@@ -112,9 +123,9 @@ class Allocator:
         self.rows_left: int | None = None
         self.counts = ReadCounts()
         self.learners: dict[Who, list[_Reader]] = {}
-        # These are valid during a refill: the ranges that nobody holds, and the number of readers in each shard.
+        # _update_free() recomputes these: the free ranges, and the number of readers in each shard.
         self._free: list[Range] = []
-        self._crowds = Counter[int]()
+        self._occupancy = Counter[int]()
 
     @property
     def readers(self) -> list[_Reader]:
@@ -127,7 +138,7 @@ class Allocator:
         return sum(self._rows_in(reader.ranges) for reader in self.learners.get(who, ()))
 
     def set_rates(self, rates: Mapping[Who, ReadRate]) -> None:
-        """Keep the readers of exactly these learners. The leases of all others become free."""
+        """Update the speeds and cursors of these learners, and free the leases of all others."""
         known = self.learners
         self.learners = {}
         for who, rate in rates.items():
@@ -145,12 +156,12 @@ class Allocator:
                     reader.opened = {shard, *filter(self._is_unfinished, reader.opened)}
 
     def mark_done(self, trained: Iterable[Range]) -> int:
-        """Remove the ranges that steps have trained on. For a table, return how many rows were new to the job."""
+        """Mark these ranges as trained. Return how many of their rows were unread; always 0 with sequential access."""
         done = joined(sorted(trained))
         if self.corpus.is_table:
             # Readers work through each range from its start. Ignoring other positions means that a false report cannot
             # split the ranges into ever more pieces.
-            self._survey()
+            self._update_free()
             done = covered_starts([*self._free, *self._leased()], done)
         unread = without(self.unread, done)
         new = without(self.unread, unread)  # reports mostly repeat old ranges
@@ -167,26 +178,28 @@ class Allocator:
         return size_of(new)
 
     def refill(self, lease_seconds: float, run_seconds: float) -> bool:
-        """Give more rows to the readers that are running low. Returns whether that must be announced at once.
+        """Give more rows to the readers that are running low. Return whether one may be waiting for them.
 
         Args:
             lease_seconds: The time for which a full lease lasts.
-            run_seconds: The time until the run ends, if `rows_left` does not tell.
+            run_seconds: The time until the run ends. Ignored if `rows_left` is set.
         """
         speed = math.fsum(reader.speed for reader in self.readers)
         if not speed:
             return False
         if self.corpus.is_table:
             seconds_left = run_seconds if self.rows_left is None else self.rows_left / speed
-            return self._refill_table(lease_seconds, seconds_left)
+            return self._refill_random_access(lease_seconds, seconds_left)
         pass_seconds = self.unread_rows(before=self.corpus.pass_end(self.unread[0][0])) / speed
-        return self._refill_shards(min(lease_seconds, LOOKAHEAD_FRACTION * min(pass_seconds, run_seconds)))
+        return self._refill_sequential(min(lease_seconds, LOOKAHEAD_FRACTION * min(pass_seconds, run_seconds)))
 
     def leases(self, *, is_first_corpus: bool) -> Iterator[tuple[Who, Lease]]:
-        self._survey()
+        """Yield each learner's lease. `is_first_corpus` is False if the run has read a stream that is now unused."""
+        self._update_free()
         is_last = self.rows_left is not None and not self._free
         is_unread = is_first_corpus and self.unread == [(0, MAX_POSITION)]
-        last_shard = max([self.corpus.shard_of(self.unread[-1][0] - 1), *self._crowds])
+        # For a syncer outage, each reader gets its own reserve of shards, beyond all that have been started or leased.
+        last_shard = max([self.corpus.shard_of(self.unread[-1][0] - 1), *self._occupancy])
         reserve = min(last_shard + 1, MAX_DATASET_SIZE)
         count = max(1, len(self.readers))
         for who, readers in self.learners.items():
@@ -194,10 +207,11 @@ class Allocator:
             yield who, Lease(self.corpus, ranges, is_last=is_last, is_unread=is_unread, reserve=reserve, readers=count)
             reserve += len(readers)
 
-    # --- where seeking is free ---------------------------------------------------------------------------------------
-    def _refill_table(self, lease_seconds: float, seconds_left: float) -> bool:
+    # --- random access -----------------------------------------------------------------------------------------------
+    def _refill_random_access(self, lease_seconds: float, seconds_left: float) -> bool:
+        """Top up the leases that are under half full, or all of them at the job's end. Return whether any has grown."""
         readers = self.readers
-        if len(readers) == 1:  # so that it takes exactly its script's steps through an outage of any length
+        if len(readers) == 1:  # it holds all rows, so that it takes exactly its script's steps through any outage
             lease_seconds = seconds_left
         self._revoke(self._beyond_job())
         for reader in readers:
@@ -205,7 +219,7 @@ class Allocator:
             full = reader.rows_for(lease_seconds)
             if full and size_of(reader.ranges) > 2 * full:  # or others would have to skip ahead to later epochs
                 reader.ranges = self._first_rows(reader, full)
-        self._survey()
+        self._update_free()
 
         is_last_lease = self.rows_left is not None and sum(reader.target for reader in readers) >= self.rows_left
         has_added = False
@@ -222,7 +236,7 @@ class Allocator:
 
     def _reclaim(self, wanted: int) -> None:
         """Take rows back from the readers furthest above their targets, until `wanted` are free."""
-        for reader in sorted(self.readers, key=lambda each: each.target - size_of(each.ranges)):
+        for reader in sorted(self.readers, key=lambda reader: reader.target - size_of(reader.ranges)):
             missing = wanted - size_of(self._free)
             held = size_of(reader.ranges)
             if missing <= 0 or held <= reader.target:
@@ -231,68 +245,73 @@ class Allocator:
             self._free = joined(sorted([*self._free, *released]))
 
     def _beyond_job(self) -> list[Range]:
+        """Return the unread ranges after the first `rows_left` rows, which the job does not need."""
         return [] if self.rows_left is None else split(self.unread, self.rows_left)[1]
 
-    # --- where seeking costs -----------------------------------------------------------------------------------------
-    def _refill_shards(self, seconds: float) -> bool:
+    # --- sequential access -------------------------------------------------------------------------------------------
+    def _refill_sequential(self, seconds: float) -> bool:
+        """Extend each lease to about `seconds` of reading. Return whether a reader without rows has got some."""
         readers = self.readers
-        self._survey()
+        self._update_free()
         for reader in readers:
-            # With equal times ahead of them now, rather than at their reports, readers get their pieces in turns.
+            # Adding the report's age makes all leases end at about the same time, so readers get pieces in turns.
             reader.target = reader.rows_for(max(seconds, reader.committed_seconds) + reader.rate.age_seconds)
         # If a reader holds too much of a shared shard, all pieces are dealt again, before the others have skipped them.
-        sharing = [each for each in readers if any(self._crowds[shard] > 1 for shard in self._shards_of(each))]
-        if any(PIECES * self._rows_in(each.ranges) > (PIECES + 2) * each.target for each in sharing):
+        sharing = [reader for reader in readers if any(self._occupancy[shard] > 1 for shard in self._shards_of(reader))]
+        if any(PIECES * self._rows_in(reader.ranges) > (PIECES + 2) * reader.target for reader in sharing):
             for reader in sharing:
                 reader.ranges = self._first_rows(reader, reader.committed_rows)
-        self._survey()
+        self._update_free()
         self._drop_distant_ranges()
 
+        # Readers without rows come first. If one finds no shard, all give up their uncommitted rows, so it can join in.
         waiting = [reader for reader in readers if reader.target and not reader.ranges]
         pass_end = self.corpus.pass_end(self.unread[0][0])
-        unserved = [reader for reader in waiting if not self._extend(reader, self._convenient(reader, pass_end))]
+        unserved = [reader for reader in waiting if not self._extend(reader, self._preferred(reader, pass_end))]
         if unserved:
             for reader in readers:
                 reader.ranges = self._first_rows(reader, reader.committed_rows)
-            self._survey()
+            self._update_free()
         for reader in unserved:
-            self._extend(reader, self._permitted(reader))
+            self._extend(reader, self._fallback(reader))
         # One range for each reader in turn, so that together they follow the order of the corpus.
         low = [reader for reader in readers if reader.ranges]
         while low := [reader for reader in low if self._is_low(reader)]:
-            ends = [self.corpus.pass_end(reader.ranges[0][0]) for reader in low]
-            low = [each for each, end in zip(low, ends, strict=True) if self._extend(each, self._convenient(each, end))]
+            pass_ends = [(reader, self.corpus.pass_end(reader.ranges[0][0])) for reader in low]
+            low = [reader for reader, end in pass_ends if self._extend(reader, self._preferred(reader, end))]
         return any(reader.ranges for reader in waiting)
 
     def _is_low(self, reader: _Reader) -> bool:
         has_room = len(reader.ranges) < LEASED_RANGES
-        return has_room and PIECES * self._rows_in(reader.ranges) <= (PIECES - 1) * reader.target and reader.target > 0
+        lacks_a_piece = PIECES * self._rows_in(reader.ranges) <= (PIECES - 1) * reader.target
+        return has_room and lacks_a_piece and reader.target > 0
 
-    def _convenient(self, reader: _Reader, before: int) -> Iterator[Range]:
+    def _preferred(self, reader: _Reader, before: int) -> Iterator[Range]:
         """Yield the free ranges that lie ahead of `reader`, in its own shards or in those that nobody is in."""
         own = self._shards_of(reader)
         for start, stop in self._free_ranges():
             shard = self.corpus.shard_of(start)
-            is_available = shard in own or not self._crowds[shard]
+            is_available = shard in own or not self._occupancy[shard]
             if start < before and is_available and self._is_ahead(reader, start):
                 yield start, stop
 
-    def _permitted(self, reader: _Reader) -> Iterator[Range]:
+    def _fallback(self, reader: _Reader) -> Iterator[Range]:
         """Yield the free ranges that lie ahead of `reader`, or that no reader in their shard is going to reach."""
         for start, stop in self._free_ranges():
-            if self._is_ahead(reader, start) or not self._is_approached(start):
+            if self._is_ahead(reader, start) or not self._will_be_reached(start):
                 yield start, stop
 
     def _extend(self, reader: _Reader, candidates: Iterable[Range]) -> bool:
-        """Add the best of these free ranges to the lease of `reader`. Returns whether there was one."""
+        """Lease the best candidate to `reader`, or one piece if its shard is shared. Return False if none exists."""
         corpus = self.corpus
         own = self._shards_of(reader)
 
         def others_at(position: int) -> int:
             shard = corpus.shard_of(position)
-            return self._crowds[shard] - (shard in own)
+            return self._occupancy[shard] - (shard in own)
 
         def cost(free: Range) -> tuple[int, ...]:
+            """Prefer, in order: an early pass, no shard to open, rows likely to exist, few readers, a low position."""
             start, _ = free
             must_open = corpus.shard_of(start) not in own or not self._is_ahead(reader, start)
             may_be_empty = others_at(start) > 0 and not self._rows_in([free])
@@ -305,9 +324,10 @@ class Allocator:
             stop = min(stop, start + math.ceil(reader.target / PIECES))
         reader.ranges.append((start, stop))
         shard_order = [corpus.shard_of(first) for first, _ in reader.ranges]
-        reader.ranges.sort(key=lambda each: (shard_order.index(corpus.shard_of(each[0])), each))
+        # Shards stay in the order in which they were leased, and each is read forward.
+        reader.ranges.sort(key=lambda leased: (shard_order.index(corpus.shard_of(leased[0])), leased))
         self._free = without(self._free, [(start, stop)])
-        self._crowds.update(self._shards_of(reader) - own)
+        self._occupancy.update(self._shards_of(reader) - own)
         return True
 
     def _is_ahead(self, reader: _Reader, position: int) -> bool:
@@ -319,23 +339,24 @@ class Allocator:
             places.append(reader.cursor)
         return max(places) <= position if places else shard not in reader.opened
 
-    def _is_approached(self, position: int) -> bool:
+    def _will_be_reached(self, position: int) -> bool:
         """Whether an active reader is in the shard of `position`, and has not passed it."""
         shard = self.corpus.shard_of(position)
-        inside = (each for each in self.readers if each.rate.is_active and shard in self._shards_of(each))
-        return self._crowds[shard] > 0 and any(self._is_ahead(each, position) for each in inside)
+        inside = (reader for reader in self.readers if reader.rate.is_active and shard in self._shards_of(reader))
+        return self._occupancy[shard] > 0 and any(self._is_ahead(reader, position) for reader in inside)
 
     def _drop_distant_ranges(self) -> None:
-        """Give up small ranges that a learner has left deep inside a shard, such as a minute after a week's reading."""
+        """Mark small ranges left deep inside a shard as done, rather than skip a week's rows to read a minute's."""
+        stride = self.corpus.stride
         small = [
-            each for each in self._free_ranges() if size_of([each]) * MAX_SKIP_RATIO < each[0] % self.corpus.stride
+            (start, stop) for start, stop in self._free_ranges() if (stop - start) * MAX_SKIP_RATIO < start % stride
         ]
-        if distant := [(start, stop) for start, stop in small if not self._is_approached(start)]:
+        if distant := [(start, stop) for start, stop in small if not self._will_be_reached(start)]:
             self.mark_done(distant)
-            self._survey()
+            self._update_free()
 
     def _free_ranges(self) -> Iterator[Range]:
-        """Yield the free ranges, cut at the ends of shards. Of consecutive shards, only the first two matter."""
+        """Yield the free ranges, cut at the ends of shards. A range over many shards yields only its first two."""
         for start, stop in self._free:
             middle = self.corpus.shard_end(start)
             yield start, min(stop, middle)
@@ -353,14 +374,16 @@ class Allocator:
 
     # --- bookkeeping -------------------------------------------------------------------------------------------------
     def _leased(self) -> list[Range]:
-        return [each for reader in self.readers for each in reader.ranges]
+        return [leased for reader in self.readers for leased in reader.ranges]
 
-    def _survey(self) -> None:
-        drawn = [each for readers in self.learners.values() for reader in readers[:1] for each in reader.rate.drawn]
+    def _update_free(self) -> None:
+        """Recompute `_free` and `_occupancy`. Rows that a loader has drawn, or beyond the job's end, are not free."""
+        rates = [readers[0].rate for readers in self.learners.values() if readers]  # a learner's readers share one
+        drawn = [positions for rate in rates for positions in rate.drawn]
         drawn = without(drawn, [(MAX_POSITION // 2, MAX_POSITION)])  # a false report must not claim everything
         self._free = without(self.unread, [*self._leased(), *drawn, *self._beyond_job()])
         if not self.corpus.is_table:
-            self._crowds = Counter(shard for reader in self.readers for shard in self._shards_of(reader))
+            self._occupancy = Counter(shard for reader in self.readers for shard in self._shards_of(reader))
 
     def _revoke(self, removed: Sequence[Range]) -> None:
         """Take these sorted ranges out of all leases."""
@@ -378,7 +401,7 @@ class Allocator:
 
     @property
     def _shard_rows(self) -> int:
-        """The length of a shard, or an estimate."""
+        """The length of a shard: as declared, or else the mean of those that have ended, or else the upper bound."""
         mean = math.ceil(self.counts.ended_rows / max(1, self.counts.ended_shards))
         return self.corpus.shard_rows or mean or self.corpus.stride
 

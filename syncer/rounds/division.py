@@ -1,6 +1,15 @@
-"""Turns the learners' reports into their assignments: a part of the shared job, and a lease of rows. No I/O.
+"""Turns the learners' heartbeats into their assignments: how much each trains, and on which rows. No I/O.
 
-This module decides who takes part. syncer/data/ has the decisions themselves, and docs/method/data.md the design.
+The *job* is the training that the first learner's script would do alone. A learner's *share* of it is a fraction of the
+batch, and a last step. A *corpus* is the data that a learner reads: a map-style dataset (`table` in names), shards or a
+stream. Its rows are numbered by *positions*, and a learner's *lease* is the ranges of positions that it reads next.
+
+Example: a job's step has 4 micro-batches of 8 rows. Learner a trains on 24 rows per second, and b on 8. Their shares
+are 3/4 and 1/4 of the batch, so both take one step per second. Leases last for 128 steps: 3,072 rows for a, and 1,024
+for b. If b stalls or leaves, a gets the whole batch, and can take over the rows that b has not reported as trained.
+
+This module decides who takes part, and at what speed. syncer/data/progress.py counts the job's remaining work, and
+syncer/data/allocator.py chooses the positions. See docs/method/data.md for the design.
 """
 
 from __future__ import annotations
@@ -36,24 +45,26 @@ EXPIRY_STEPS = 32
 whichever is longer."""
 UNTIMED_STEP_SECONDS = 1.0
 UNTIMED_STEP_ROWS = 4.0
-"""The time and, for shards, the size that are assumed of a step until one is measured. A fast reader asks again."""
+"""A step's assumed duration and, for shards, rows, until they are measured. A lease that is too small is refilled."""
 MAX_UNUSED_CORPORA = 64
-"""Limits the stored state. A random stream has a new identity after each restart of its learner."""
+"""How many corpora that nobody reads are remembered. A random stream is a new corpus after each learner restart."""
 
 
 @dataclass
 class _Worker:
-    """What has been counted of one learner process, and what it was given."""
+    """The scheduler's record of one learner process (not a DataLoader worker): its counted work, and its share."""
 
     advanced_at: float
     """When the learner last made progress, or was ready to but had no work."""
     counted_steps: float = 0.0
+    """Its steps that have been counted, in *full steps*: a step on half of the script's batch is half of one."""
     counts: ReadCounts = ReadCounts()
     share: JobShare | None = None
     share_at: float = -math.inf
     """When it was last given a share."""
     corpus: Corpus | None = None
     is_suspended: bool = False
+    """Whether it is connected but gets no work, because it is excluded or the run is below its quorum."""
     report: DataReport | None = None
     """The latest report that has been applied."""
 
@@ -78,8 +89,8 @@ class WorkScheduler:
 
     Attributes:
         progress: The shared job, or None if each learner takes all of the run's steps.
-        allocators: One for each corpus, by its key. Learners with different data have different ones.
-        refills: Increases when a learner gets work that must be announced at once.
+        allocators: The allocator of each corpus, by `Corpus.key`. Learners with different data have different ones.
+        refills: Increases when a learner gets work that it may be waiting for, so that a heartbeat is sent early.
     """
 
     def __init__(self) -> None:
@@ -92,13 +103,13 @@ class WorkScheduler:
         """The first learner's `Member.site`, which identifies the job's dataset if that learner gave a hash."""
 
     def share_job(self, job: SharedJob, learners: int, start: Fraction, site: str) -> None:
-        """Make the run's `learners` first learners, and all later ones, share what is left of `job` after `start`."""
+        """Begin to share `job`, of which the fraction `start` is done. The run starts with `learners` learners."""
         self.progress = JobProgress.starting_at(start, job)
         self._initial_learners = learners
         self._site = site
         if job.table_size:
-            table = _table(site, job.table_size)
-            self.allocators[table.key] = Allocator(table, first_position=int(self.progress.done))
+            corpus = _map_style_corpus(site, job.table_size)
+            self.allocators[corpus.key] = Allocator(corpus, first_position=int(self.progress.done))
 
     @property
     def assigns_work(self) -> bool:
@@ -111,7 +122,7 @@ class WorkScheduler:
 
     @property
     def streams(self) -> list[Allocator]:
-        """The allocators of all corpora other than tables."""
+        """The allocators of all corpora other than map-style datasets."""
         return [allocator for allocator in self.allocators.values() if not allocator.corpus.is_table]
 
     def has_job_data(self, member: Member) -> bool:
@@ -128,13 +139,13 @@ class WorkScheduler:
             members: The run's members.
             quorum: Below this many learners nothing is merged, so no work is assigned.
             steps_left: The global steps until the run ends.
-            returning: The learners that have not reconnected to a restarted syncer yet. They keep their assignments.
+            returning: The learners that have not reconnected to a restarted syncer yet. Until they do, nothing changes.
             now: The time in seconds.
         """
         if returning:
             return
         everyone = list(members.by_name.values())
-        self._workers = {each.who: self._workers.get(each.who) or _Worker(advanced_at=now) for each in everyone}
+        self._workers = {member.who: self._workers.get(member.who) or _Worker(advanced_at=now) for member in everyone}
         self._count_work(everyone, now)
 
         has_quorum = len(members.staying()) >= quorum
@@ -147,32 +158,38 @@ class WorkScheduler:
 
         self._set_read_rates(working, active, step_seconds, now)
         if self.progress is not None:
-            sharing = self._job_workers(everyone, now) if has_quorum else []
+            sharing = self._job_members(everyone, now) if has_quorum else []
             self._set_shares(self.progress, sharing, active, step_seconds, now)
         for allocator in self.allocators.values():
             self.refills += allocator.refill(max(LEASE_SECONDS, LEASE_STEPS * step_seconds), steps_left * step_seconds)
         self._forget_unused_corpora()
 
     def assignments(self) -> tuple[LearnerAssignment, ...]:
-        is_first = not any(each.counts.rows and not each.learners for each in self.streams)
+        """Return the share and the lease of each learner that has either, for the syncer's heartbeat."""
+        is_first_corpus = not any(stream.counts.rows and not stream.learners for stream in self.streams)
         in_use = [allocator for allocator in self.allocators.values() if allocator.learners]
-        leases = dict(each for allocator in in_use for each in allocator.leases(is_first_corpus=is_first))
+        leases = dict(pair for allocator in in_use for pair in allocator.leases(is_first_corpus=is_first_corpus))
         for who, worker in self._workers.items():
             if worker.is_suspended and worker.corpus is not None and worker.corpus.key in self.allocators:
                 leases[who] = Lease(self.allocators[worker.corpus.key].corpus, ranges=(), is_suspended=True)
-            if worker.counts.rows and who in leases:  # it has compared them, and they would double the heartbeat
+            # A learner that has read rows has already checked the data's fingerprints, which double a heartbeat's size.
+            if worker.counts.rows and who in leases:
                 leases[who] = leases[who].replace(corpus=leases[who].corpus.replace(probes=()))
         assigned = (LearnerAssignment(*who, worker.share, leases.get(who)) for who, worker in self._workers.items())
-        return tuple(each for each in assigned if each.share or each.lease)
+        return tuple(assignment for assignment in assigned if assignment.share or assignment.lease)
 
     # --- counting ----------------------------------------------------------------------------------------------------
     @property
-    def _job_table(self) -> Allocator | None:
+    def _job_allocator(self) -> Allocator | None:
+        """The allocator of the shared job's map-style dataset, if there is one."""
         size = self.progress.job.table_size if self.progress else 0
-        return self.allocators[_table(self._site, size).key] if size else None
+        return self.allocators[_map_style_corpus(self._site, size).key] if size else None
 
     def _corpus_of(self, member: Member) -> Corpus | None:
-        """Return what a learner reads. Before its first step, that is assumed to be the table that it has declared."""
+        """Return the corpus that a learner reads, or None if the run does not choose its rows.
+
+        Until its first step or report, a learner is assumed to read the map-style dataset that its job describes.
+        """
         report = member.heartbeat.data if member.heartbeat else None
         if report is not None and report.corpus is not None:
             return report.corpus
@@ -181,12 +198,12 @@ class WorkScheduler:
         if chooses_own_rows or not size or member.site.startswith(PRIVATE_SITE):
             return None
         if self.progress is None:
-            return _table(member.site, size)
-        table = self._job_table
-        return table.corpus if table is not None and self.has_job_data(member) else None
+            return _map_style_corpus(member.site, size)
+        allocator = self._job_allocator
+        return allocator.corpus if allocator is not None and self.has_job_data(member) else None
 
     def _count_work(self, everyone: list[Member], now: float) -> None:
-        """Mark the reported rows as done, and credit the job with them or, if they are not its table's, with steps."""
+        """Mark the reported rows as done, and advance the job: by new rows of its map-style dataset, or by steps."""
         trained = defaultdict[int, list[Range]](list)
         held_rows = {}
         for member in everyone:
@@ -207,12 +224,12 @@ class WorkScheduler:
             worker.counts = ReadCounts.total(worker.counts, added)
             allocator.counts = ReadCounts.total(allocator.counts, added)
 
-        table = self._job_table
-        if self.progress is not None and table is not None:
-            table.rows_left = math.ceil(self.progress.remaining)
+        job_allocator = self._job_allocator
+        if self.progress is not None and job_allocator is not None:
+            job_allocator.rows_left = math.ceil(self.progress.remaining)
         for key, ranges in trained.items():
             new_rows = self.allocators[key].mark_done(ranges)
-            if self.progress is not None and self.allocators[key] is table:
+            if self.progress is not None and self.allocators[key] is job_allocator:
                 self.progress.credit(new_rows)
         for member in everyone:
             self._count_steps(member, held_rows.get(member.who, 0), now)
@@ -227,7 +244,7 @@ class WorkScheduler:
         reads_table = worker.corpus is not None and worker.corpus.is_table
         if worker.corpus is not None and reads_table and held_rows:
             done_rows = held_rows - self.allocators[worker.corpus.key].leased_rows(member.who)
-            # A row now and then must not keep a whole lease from expiring.
+            # Require half a step's rows, so that reporting a row now and then cannot keep a lease from expiring.
             has_advanced = 2 * done_rows >= self._rows_per_step(member, worker.corpus)
         if has_advanced:
             worker.advanced_at = now
@@ -244,7 +261,7 @@ class WorkScheduler:
 
     # --- assigning ---------------------------------------------------------------------------------------------------
     def _batch_share(self, member: Member) -> float:
-        """Return the part of its script's batch that a learner takes or, before it has timed a step, probably will."""
+        """Return the fraction of its script's batch in a learner's step; an estimate until it has timed one."""
         if self.progress is None:
             return 1.0
         job = self.progress.job
@@ -254,7 +271,7 @@ class WorkScheduler:
         return max(1 / self._initial_learners, smallest)
 
     def _rows_per_step(self, member: Member, corpus: Corpus) -> float:
-        """Return the rows that each of a learner's readers takes in one of its steps."""
+        """Return the rows per step of one reader: the whole learner or, with shards, one loader worker of one rank."""
         report = member.heartbeat.data if member.heartbeat else None
         if report is not None and report.corpus is not None:
             rows = report.counts.rows / max(1, len(report.cursors))
@@ -270,28 +287,32 @@ class WorkScheduler:
     def _set_read_rates(
         self, working: list[Member], active: Collection[Who], untimed_step_seconds: float, now: float
     ) -> None:
-        readers = defaultdict[int, list[Member]](list)
+        """Tell each allocator which learners read its corpus, how fast, and where in their shards they are.
+
+        Learners that are not `active` may lose their rows to the others, unless no learner of that corpus is active.
+        """
+        learners = defaultdict[int, list[Member]](list)
         for member in working:
             if (corpus := self._workers[member.who].corpus) is not None:
-                readers[corpus.key].append(member)
-        room = MAX_READERS
+                learners[corpus.key].append(member)
+        readers_left = MAX_READERS
         for key, allocator in self.allocators.items():
-            preferred = {member.who for member in prefer(readers[key], lambda member: member.who in active)}
+            preferred = {member.who for member in prefer(learners[key], lambda member: member.who in active)}
             rates = {}
-            for member in readers[key]:
+            for member in learners[key]:
                 rows = self._rows_per_step(member, allocator.corpus)
                 rate = ReadRate(rows, _step_seconds(member, untimed_step_seconds), member.who in preferred)
                 report = self._workers[member.who].report
                 if report is not None and not allocator.corpus.is_table:
-                    # A learner that gets no readers raises an error.
-                    cursors = report.cursors if len(report.cursors) <= room else ()
-                    room -= len(cursors)
+                    # A learner that exceeds MAX_READERS gets a lease for no readers, and then raises LimitReached.
+                    cursors = report.cursors if len(report.cursors) <= readers_left else ()
+                    readers_left -= len(cursors)
                     age_seconds = min(now - member.heard_at, HEARTBEAT_SECONDS)
                     rate = rate._replace(cursors=cursors, drawn=report.drawn, age_seconds=age_seconds)
                 rates[member.who] = rate
             allocator.set_rates(rates)
 
-    def _job_workers(self, everyone: list[Member], now: float) -> list[Member]:
+    def _job_members(self, everyone: list[Member], now: float) -> list[Member]:
         """Return the learners whose work counts toward the shared job."""
         eligible = [member for member in everyone if self.has_job_data(member) and not member.is_excluded]
         if all(member.is_out_of_data or now - member.heard_at >= ABSENT_LEARNER_SECONDS for member in eligible):
@@ -322,12 +343,12 @@ class WorkScheduler:
         advancing = {member.who: paces[member.who] for member in prefer(sharing, lambda member: member.who in active)}
 
         progress.replan(list(advancing.values()))
-        if (table := self._job_table) is not None:
-            table.rows_left = math.ceil(progress.remaining)
+        if (allocator := self._job_allocator) is not None:
+            allocator.rows_left = math.ceil(progress.remaining)
 
         total_speed = math.fsum(pace.speed for pace in advancing.values())
         timed_speed = math.fsum(pace.speed for pace in advancing.values() if pace.is_timed) or total_speed
-        # The first learners are welcomed one by one.
+        # The first learners are admitted one by one. Assume equal shares, or the first would take the whole batch.
         is_starting = not progress.passes and len(self._workers) < self._initial_learners
         divides_rows = progress.job.divides_rows(self._initial_learners if is_starting else len(advancing))
         fractions = {who: min(1.0, pace.speed / total_speed) for who, pace in paces.items()}
@@ -347,15 +368,17 @@ class WorkScheduler:
                 divides_rows=divides_rows,
             )
             worker.share_at = now
+            # Announce a new share at once, and also more steps for a learner that has stopped after its last one.
             before = previous[member.who]
             reads_table = worker.corpus is not None and worker.corpus.is_table
-            is_resumed = (
-                member.is_idle and not reads_table and before is not None and worker.share.last_step > before.last_step
-            )
+            has_more_steps = before is not None and worker.share.last_step > before.last_step
+            is_resumed = member.is_idle and not reads_table and has_more_steps
             self.refills += before is None or is_resumed
 
     def _forget_unused_corpora(self) -> None:
-        unused = [each for each in self.allocators.values() if not each.learners and each is not self._job_table]
+        """Of the corpora that nobody reads, keep the job's own, and the MAX_UNUSED_CORPORA that were read most."""
+        others = [allocator for allocator in self.allocators.values() if allocator is not self._job_allocator]
+        unused = [allocator for allocator in others if not allocator.learners]
         unused.sort(key=lambda allocator: allocator.counts.rows, reverse=True)
         for allocator in unused[MAX_UNUSED_CORPORA:]:
             del self.allocators[allocator.corpus.key]
@@ -368,31 +391,32 @@ class WorkScheduler:
             site=self._site,
             allocators=tuple(allocator.to_record() for allocator in self.allocators.values()),
             workers=tuple(
-                SavedWorker(who=who, counted_steps=each.counted_steps, counts=each.counts, share=each.share)
-                for who, each in self._workers.items()
+                SavedWorker(who=who, counted_steps=worker.counted_steps, counts=worker.counts, share=worker.share)
+                for who, worker in self._workers.items()
             ),
         )
 
     def restore(self, saved: SavedSchedule, now: float) -> None:
+        """Continue from to_record() after a restart. The time until a learner's work expires starts again at `now`."""
         self.progress = saved.progress
         self._initial_learners = saved.initial_learners
         self._site = saved.site
-        self.allocators = {each.corpus.key: Allocator.from_record(each) for each in saved.allocators}
-        if self.progress is not None and (table := self._job_table) is not None:
-            table.rows_left = math.ceil(self.progress.remaining)  # or learners that have done their part would go on
-        for each in saved.workers:
-            self._workers[each.who] = _Worker(
-                advanced_at=now, counted_steps=each.counted_steps, counts=each.counts, share=each.share
+        self.allocators = {record.corpus.key: Allocator.from_record(record) for record in saved.allocators}
+        if self.progress is not None and (allocator := self._job_allocator) is not None:
+            allocator.rows_left = math.ceil(self.progress.remaining)  # or learners that have finished would go on
+        for worker in saved.workers:
+            self._workers[worker.who] = _Worker(
+                advanced_at=now, counted_steps=worker.counted_steps, counts=worker.counts, share=worker.share
             )
 
     def continue_streams(self, saved: SavedSchedule) -> None:
-        """Take over another run's place in its shards and streams. Its tables belong to its own job."""
+        """Continue shards and streams where another run stopped (--init). Map-style datasets start afresh."""
         allocators = map(Allocator.from_record, saved.allocators)
-        self.allocators |= {each.corpus.key: each for each in allocators if not each.corpus.is_table}
+        self.allocators |= {stream.corpus.key: stream for stream in allocators if not stream.corpus.is_table}
 
 
-def _table(site: str, size: int) -> Corpus:
-    """Describe a table. Its key is negative, so that no learner can report a stream with the same one."""
+def _map_style_corpus(site: str, size: int) -> Corpus:
+    """Describe a map-style dataset. Its key is negative, so that no learner can report a stream with the same one."""
     return Corpus(key=-1 - zlib.crc32(f"{site}/{size}".encode()), shard_rows=size, is_table=True)
 
 
