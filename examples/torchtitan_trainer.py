@@ -29,6 +29,7 @@ class Learner(Trainer):
             steps=config.training.steps,
             batch_size=config.training.local_batch_size * dist.get_world_size() * accumulation,
             accumulation=accumulation,
+            divide_rows=False,  # CUDA graphs need a fixed shape
         )
         [model] = self.model_parts
         with decoupled_diloco.join(model, list(self.optimizers), job=job, loss_should_fall=True) as session:

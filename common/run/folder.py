@@ -94,12 +94,14 @@ class Setup:
         with suppress(ValueError):  # a damaged file is reported below
             stored.require_format(stored.convert(content, stored.Versioned).format, source)
         try:
-            return stored.convert(content, Setup)
+            setup = stored.convert(content, Setup)
         except ValueError as error:
             raise SettingError(
                 f"{source} is from a different version of this package, or is damaged. To continue an older run, "
                 f"export its model with the version that wrote it, and pass that file to --init. Details: {error}"
             ) from error
+        keeps_batches = content["settings"].get("compensation") in ("passes", "off")  # the option of version 0.8.0
+        return replace(setup, settings=replace(setup.settings, divide="steps")) if keeps_batches else setup
 
     def to_map(self) -> dict[str, Any]:
         return {"format": stored.FORMAT, **msgspec.to_builtins(self)}

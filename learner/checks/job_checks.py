@@ -59,11 +59,11 @@ class JobCheck:
             self._warnings.warn("rows_miscounted", _MISCOUNTED.format(work.step_work))
         job = work.schedule.job
         share = work.schedule.share
-        if job is None or share is None or job.keeps_steps or not (work.has_peers and steps > STALE_STEPS):
+        if job is None or share is None or not (work.has_peers and steps > STALE_STEPS):
             return
         if self._checks_rate:
             self._checks_rate = False
-            keeps_most_steps = share.batch_fraction >= MOST_STEPS * work.sizer.min_batch_share
+            keeps_most_steps = job.keeps_steps or share.batch_fraction >= MOST_STEPS * work.sizer.min_batch_share
             if steps - self.rate_set_at > STALE_STEPS and not keeps_most_steps:
                 self._warnings.warn("lr_not_scaled", _NOT_SCALED.format(job.steps))
         if self._checks_steps and work.schedule.learners > self._checked_learners:
@@ -78,7 +78,9 @@ class JobCheck:
         if job.row_limit.fraction < 1 and work.sizer.row_limit.fraction > job.row_limit.fraction:
             job = job.replace(row_limit=work.sizer.row_limit)
         divisor = job.step_divisor(learners)
-        if learners <= job.accumulation or divisor == 1:
+        if divisor > planned_divisor:
+            log.info("run_length", message=f"the plan has changed: {job.describe(learners)}")
+        if job.keeps_steps or learners <= job.accumulation or divisor == 1:
             return
 
         why = LIMIT_REASONS[job.row_limit.reason]
@@ -93,8 +95,6 @@ class JobCheck:
         elif job.steps <= SHORT_JOB_STEPS:
             risk = "a job this short needs all of them"
         else:
-            if divisor > planned_divisor:
-                log.info("run_length", message=f"{message}, so the learning rate decays later")
             return
         self._checks_steps = False
         self._warnings.warn("fewer_steps", f"{message}. The model may be worse than one machine's: {risk}; {_REMEDIES}")

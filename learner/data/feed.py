@@ -73,6 +73,8 @@ class Feed:
         self._seed = link.me.incarnation % loaders.SEEDS
         self._shared_batches: SharedBatches | None = None
         self._row_divider: RowDivider | None = None
+        self._dispatches_pieces = False
+        """Whether the first rank may divide a stream's batches for all ranks, which cannot tell when it does."""
         self._has_compared_rows = False
         self._hasher = RowHasher()
         self._sees_batches = False
@@ -163,7 +165,7 @@ class Feed:
     @property
     def outlasts_length(self) -> bool:
         """Whether the loader's current epoch has smaller batches, and so more of them than its length says."""
-        return self._row_divider is not None and self._row_divider.outlasts_length
+        return self._dispatches_pieces or (self._row_divider is not None and self._row_divider.outlasts_length)
 
     @property
     def is_epoch_exhausted(self) -> bool:
@@ -326,6 +328,7 @@ class Feed:
         step_batches = accumulation * (1 if getattr(loader, "split_batches", False) else lockstep.data_world_size)
         reads_per_batch = 1
         if loaders.is_dispatched(loader):
+            self._dispatches_pieces = lockstep.group is not None and self._may_divide_rows(loader)
             if lockstep.group is not None and lockstep.group.rank() > 0:
                 return
             reads_per_batch = lockstep.data_world_size
@@ -368,7 +371,7 @@ class Feed:
         read_epoch = partial(streams.read_epoch, reader, original, reads_rows=reads_rows)
         if collator is not None:
             self._row_divider = RowDivider(self.work, reads_per_batch)
-            fewest = partial(lockstep.agree_on_data, decide=min) if base.num_workers else int
+            fewest = partial(lockstep.agree_on_data, decide=min)
             pieces = PieceReader(collator, base.batch_size, self._row_divider, fewest)
             read_epoch = partial(pieces.read, read_epoch, len(base) if loaders.count_rows([base]) else None)
         cleanup.callback(vars(base).pop, "_get_iterator")

@@ -4,29 +4,32 @@ The rows are always divided before the collator sees them, because only it knows
 
 * For a map-style dataset, `DividedBatchSampler` gives the loader fewer indices at a time.
 * A stream is still read in the script's batches, which keeps its order and its positions the same on all learners.
-  `PieceCollator` then collates each batch in equal pieces, and the learner takes one piece per step.
+  `PieceCollator` then collates each batch in nearly equal pieces, and the learner takes one piece per step.
 
 A loader reads ahead of the steps, so each iteration keeps the sizes of its batches until a step has trained on them.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from copy import copy
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, default_collate
 
 from ...common.data.job import Job
 from ...common.data.plan import MIN_BATCH_NORM_ROWS, RowLimit
 from ..state.row_queue import Drawn
 from ..state.work import LearnerProgress
+from .loaders import copy_batch
 
 SMALL_SIZES = 8
 """Batches above this size get an even number of rows, which mixup and similar augmentations need."""
@@ -196,14 +199,21 @@ class PieceCollator:
         self._collate = loader.collate_fn
         self._rows = loader.batch_size
         self.piece_rows = torch.tensor(loader.batch_size, dtype=torch.int64, device="cpu")
-        """The size of the next pieces. It is a tensor, so that the loader's workers can share it."""
+        """The largest size of the next pieces. It is a tensor, so that the loader's workers can share it."""
         if loader.num_workers:
             self.piece_rows.share_memory_()  # type: ignore[no-untyped-call]
 
     def __call__(self, rows: Sequence[Any]) -> list[list[Any]]:
         size = int(self.piece_rows)
-        pieces = [rows[first : first + size] for first in range(0, len(rows), size)]
-        return [[None if size == self._rows else len(piece), self._collate(piece)] for piece in pieces]
+        if size == self._rows:
+            return [[None, self._collate(rows)]]
+        count = math.ceil(len(rows) / size)
+        pieces = []
+        for first, stop in pairwise(len(rows) * index // count for index in range(count + 1)):
+            batch = self._collate(rows[first:stop])
+            may_be_overwritten = self._collate is not default_collate  # by the next piece, if it refills a buffer
+            pieces.append([stop - first, copy_batch(batch) if may_be_overwritten else batch])
+        return pieces
 
 
 class PieceReader:
@@ -222,7 +232,7 @@ class PieceReader:
         self._fewest = fewest
         self._pieces: deque[list[Any]] = deque()
         """The pieces that have been read but not yielded. They outlast an iteration, since the run counts them."""
-        divider.work.sizer.allow_rows([size for size in range(1, rows + 1) if rows % size == 0], rows)
+        divider.work.sizer.allow_rows(sorted({math.ceil(rows / count) for count in range(1, rows + 1)}), rows)
 
     def read(self, read_epoch: Callable[[], Iterable[list[list[Any]]]], length: int | None) -> Iterator[Any]:
         """Yield the pieces of one epoch, which has `length` of the script's batches if that is known."""
@@ -230,7 +240,8 @@ class PieceReader:
         self._resize()
         for number, pieces in enumerate(read_epoch(), 1):
             self._pieces += pieces
-            # The ranks must read the same number of batches, but their workers notice a new size at different times.
+            # The ranks must take the same number of steps, but their last batches may differ in length, and their
+            # workers notice a new size at different times.
             count = self._fewest(len(self._pieces))
             for index in range(1, count + 1):
                 rows, batch = self._pieces.popleft()

@@ -25,6 +25,10 @@ framework, *traits = sys.argv[1:]
 workers = 2 if "workers" in traits else 0
 rows = [{{"x": torch.full((4,), row / {ROWS}), "row": row}} for row in range({ROWS})]
 steps = 0
+# The last second of a killed learner is repeated, as are a stream's last batches, so these runs must not be too short.
+row_seconds = 0.03 if {{"killed", "stream"}} & set(traits) else 0.01
+if "uneven" in traits and os.environ["DILOCO_COPY"] == "2":
+    row_seconds *= 3
 
 class Stream(torch.utils.data.IterableDataset):
     def __len__(self):
@@ -41,7 +45,7 @@ def loss_of(layer, x, row):
         os.kill(os.getpid(), signal.SIGKILL)
     with open(f"rows-{{os.getpid()}}.txt", "a") as log:
         print(*row.tolist(), file=log)
-    time.sleep(0.01 * len(row))
+    time.sleep(row_seconds * len(row))
     return {{"loss": layer(x).square().mean()}}
 
 def wait_if_late():
@@ -141,6 +145,12 @@ def test_two_learners_take_the_scripts_steps_on_half_of_its_rows(arguments: str,
     assert [mode(map(len, log)) for log in logs] == [BATCH // 2] * 2 * ranks
     steps = [int(file.read_text()) for file in tmp_path.glob("step-*.txt")]
     assert steps == pytest.approx([EPOCHS * ROWS / BATCH / ranks] * 2 * ranks, rel=0.05)
+
+
+def test_the_ranks_of_a_fast_learner_read_beyond_the_length_of_their_stream(tmp_path: Path) -> None:
+    logs = train(tmp_path, "huggingface", "stream", "uneven", ranks=2)
+    rows = sorted(sum(map(len, log)) for log in logs)
+    assert rows[-1] > 2 * rows[0]
 
 
 @pytest.mark.parametrize("event", ["late", "killed"])

@@ -256,6 +256,21 @@ def test_an_error_on_the_first_smaller_batch_names_the_option(
     assert ("--divide steps" in str(notes)) == names_option
 
 
+def test_a_streams_batch_is_divided_whatever_its_size() -> None:
+    script = Script(2, lambda: DataLoader(Stream(), 25))
+    script.job = Job(epochs=EPOCHS, dataset_size=ROWS, batch_size=25)
+    script.finish("ab")
+    assert set(script.sizes("a")[5:]) == {12, 13}
+
+
+def test_a_streams_collator_may_refill_one_buffer() -> None:
+    def loader() -> DataLoader[Any]:
+        buffer = torch.empty(BATCH, dtype=torch.int64)
+        return DataLoader(Stream(), BATCH, collate_fn=lambda rows: buffer[: len(rows)].copy_(torch.tensor(rows)))
+
+    Script(2, loader).finish("ab")
+
+
 def test_a_loader_may_refill_one_buffer() -> None:
     def refill(shard: int) -> Iterator[Tensor]:
         buffer = torch.empty(4, dtype=torch.int64)
