@@ -15,7 +15,7 @@ from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import Malformed, ProtocolMismatch
 from decoupled_diloco.common.net.frames import decode, encode, unpack_layout
 from decoupled_diloco.common.net.messages import PROTOCOL, Hello
-from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.common.run.folder import RunFolder, Setup
 from facts import assert_mentions
 from record_release import RELEASES, RUNS, kind_of
 from run import Process
@@ -129,3 +129,11 @@ def test_a_run_of_the_removed_trainer_can_only_be_exported(
     assert run_command(command.split()) == 2
     assert_mentions(capsys.readouterr().err, "diloco export runs/it --model org/base --merge", "trl sft")
     assert run_command(["export", "it", "--to", "it.safetensors"]) == 0
+
+
+@pytest.mark.parametrize(("compensation", "divide"), [("auto", "batch"), ("passes", "steps"), ("off", "steps")])
+def test_a_run_that_kept_its_batches_whole_still_does(compensation: str, divide: str, tmp_path: Path) -> None:
+    folder = unpack_run(RELEASES / "0.8.0", "paused", tmp_path)
+    content = json.loads((folder.path / "settings.json").read_text())
+    content["settings"]["compensation"] = compensation
+    assert Setup.from_map(content, "settings.json").settings.divide == divide

@@ -53,3 +53,14 @@ def test_a_named_broker_must_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DILOCO_BROKER", "tcp://127.0.0.1:9")
     with pytest.raises(PeerLost):
         join_deployed(nn.Linear(4, 1), None, optional=True, join_timeout_seconds=0.3)
+
+
+def test_a_step_keeps_its_micro_batches_if_the_loader_refills_one_buffer() -> None:
+    buffer = torch.zeros(1)
+    loader = ({"x": buffer.fill_(row)} for row in range(8))
+    with join(nn.Linear(1, 1), None, optional=True, job=Job(steps=2, accumulation=4)) as session:
+        rows = []
+        for micro_batches in session.steps(loader):
+            rows += [batch["x"].item() for batch in micro_batches]
+            session.step(tokens=4)
+    assert rows == list(range(8))
