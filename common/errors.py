@@ -61,12 +61,6 @@ class LogDamaged(SettingError):
     """An entry of the syncer's log is missing or corrupt, so the published model cannot be restored from storage."""
 
 
-class TapeError(DilocoError):
-    """An event tape is corrupt, or replaying it gives a different result."""
-
-    exit_code = 2
-
-
 class Refused(DilocoError):
     """The syncer rejected this learner or is incompatible, or the broker rejected its key. The message says why."""
 
@@ -165,6 +159,6 @@ class ProtocolMismatch(Malformed):
 
 
 PERMANENT_EXIT_CODES = frozenset(
-    error.exit_code for error in (SettingError, TapeError, Refused, Superseded, SaveFailed, Diverged, RunStopped)
+    error.exit_code for error in (SettingError, Refused, Superseded, SaveFailed, Diverged, RunStopped)
 )
 """Exit codes for which a restart does not help. Restart after any other non-zero code (docs/train/running.md)."""

@@ -173,10 +173,9 @@ def replay(tape: Path, data: Path | None, *, decisions: bool, as_json: bool) -> 
 
     Example: diloco-lab replay runs/my-run
     """
-    from decoupled_diloco.common.run.tape import read_tape
-
     from ..simulator import replay as again
     from ..simulator import tables
+    from ..simulator.tape_reader import read_tape
 
     recorded = read_tape(tape)
     merges = sum(row["what"] == "merged" for row in recorded.syncer.rows)

@@ -11,12 +11,12 @@ from decoupled_diloco.common.config import flag
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import Who
 from decoupled_diloco.common.numerics import generator
-from decoupled_diloco.common.run.tape import RunTape
 from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS
 
 from .failures import ChipGroup, Stretch
 from .goodput import absences_of
 from .settings import ClusterPlan, FailureModel
+from .tape_reader import RunTape
 
 StepStream = Iterator[Stretch]
 """Inner steps of one incarnation, each with its share of the batch; a gap between two is a pause."""

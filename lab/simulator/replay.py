@@ -16,9 +16,8 @@ from typing import Any
 
 import torch
 from decoupled_diloco.common.config import RunSettings, TaskSettings
-from decoupled_diloco.common.errors import Malformed, MergeFailed, SettingError, TapeError
+from decoupled_diloco.common.errors import Malformed, MergeFailed, SettingError
 from decoupled_diloco.common.net.messages import MAX_CALLS, Call, Delta, Who
-from decoupled_diloco.common.run.tape import BROKEN, Row, RunTape, TapeFile
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragments import Plan
 from decoupled_diloco.learner.protocol.outbox import encode_answer
@@ -29,11 +28,12 @@ from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.recipes.task import Task
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.protocol.weighting import Weighting
-from decoupled_diloco.syncer.rounds.recording import RECORDED, arguments_of, to_row
+from decoupled_diloco.syncer.rounds.recording import RECORDED, to_row
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import Called, ClosedRound, Contribution
 
 from .learners import DetachedLink, TaskTrainee
+from .tape_reader import BROKEN, Row, RunTape, TapeError, TapeFile, arguments_of
 from .virtual_run import version_zero
 
 MAX_THREADS = 1024

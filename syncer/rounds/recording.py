@@ -1,6 +1,7 @@
 """Tapes of the rounds: each call of a `@recorded` method becomes one row, with its arguments and its decisions.
 
 A replay makes the same calls on new `Rounds`, and compares the decisions.
+lab/simulator/tape_reader.py decodes the arguments, so a new type of argument needs a case there too.
 """
 
 from __future__ import annotations
@@ -14,14 +15,10 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 import msgspec
 
 from ...common.config import RunSettings
-from ...common.data.plan import SharedJob
 from ...common.net.messages import LearnerHeartbeat
-from ...common.run import stored
-from ...common.run.tape import Row, TapeWriter
+from ...common.run.tape import TapeWriter
 from ...common.schema import Record
-from .division import SavedSchedule
 from .membership import Member
-from .saved import SavedRounds
 from .types import COVERED, Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost
 
 RECORDED: set[str] = set()
@@ -139,24 +136,6 @@ def _decision_row(decision: Decision) -> list[Any]:
             return ["lost", *member.who]
         case Drained():
             return ["drained"]
-
-
-def arguments_of(row: Row) -> dict[str, Any]:
-    """Decode the arguments of a method call from its row in a tape, so that the call can be replayed."""
-    arguments = {name: value for name, value in row.items() if name not in ("what", "result")}
-    if "who" in row:
-        arguments["who"] = tuple(row["who"])
-    if "heartbeat" in row:
-        arguments["heartbeat"] = msgspec.convert(row["heartbeat"] | {"run": "run"}, LearnerHeartbeat)
-    if "job" in row:
-        arguments["job"] = msgspec.convert(row["job"], SharedJob)
-    if "delta" in row:
-        arguments["delta"] = Contribution(**row["delta"] | {"who": tuple(row["delta"]["who"])})
-    if "saved" in row:
-        arguments["saved"] = stored.convert(row["saved"], SavedRounds)
-    if "division" in row:
-        arguments["division"] = stored.convert(row["division"], SavedSchedule)
-    return arguments
 
 
 def open_tape(

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.monitor.read_status import RunSource
 from diloco_lab.cli.commands import run_command
 from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.tape_reader import read_tape
 from facts import assert_mentions, numbers_in
 from run import START_SECONDS, TEXT, Process, Run, check_token_ledger, wait_until_ended
 from waiting import wait_for

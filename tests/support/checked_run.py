@@ -19,7 +19,6 @@ from decoupled_diloco.common.errors import MergeFailed
 from decoupled_diloco.common.net import frames
 from decoupled_diloco.common.net.messages import Message, Plane, SyncerHeartbeat, Update, Who
 from decoupled_diloco.common.net.transfer import MAX_BACKOFF, RETRY_SECONDS
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.common.tensors.digests import digest, model_hash
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.protocol.core import LearnerCore, LearnerPhase
@@ -33,6 +32,7 @@ from diloco_lab.simulator.learner_lifetimes import VirtualMember
 from diloco_lab.simulator.learners import Population, Trainee, incarnation_of
 from diloco_lab.simulator.network import VirtualCore, VirtualLink, VirtualNetwork, VirtualStorage
 from diloco_lab.simulator.replay import ReplayedRounds
+from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, training_run
 from fault_schedules import Schedule, TroubledPath
 from torch import Tensor, nn

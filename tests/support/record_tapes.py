@@ -8,9 +8,9 @@ import tarfile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from decoupled_diloco.common.run.tape import read_tape
 from diloco_lab.cli.commands import run_command
 from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.tape_reader import read_tape
 from run import MODEL, Run
 
 TAPES = Path(__file__).parents[1] / "tapes"

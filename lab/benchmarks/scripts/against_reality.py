@@ -25,9 +25,9 @@ from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.common.run.tape import read_tape
 from diloco_lab.simulator.learner_lifetimes import members_of_tape
 from diloco_lab.simulator.network import NetworkPath
+from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import RunOutcome, counting_run
 
 LATENCY_SECONDS = 0.005

@@ -12,13 +12,13 @@ import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.launcher.final_report import evaluate_final_model, sample_text
 from decoupled_diloco.recipes.catalogue import ENTRY_POINTS, TASKS, make_task
 from decoupled_diloco.recipes.evaluator import Evaluator
 from diloco_lab.experiments.methods import METHODS, Cell, train
 from diloco_lab.simulator.replay import replay
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import run
 from facts import raises_with
 from safetensors.torch import save_file

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import ADAPTIVE, SHORTEST, RunSettings
 from decoupled_diloco.common.net.messages import Message, SyncerHeartbeat
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.monitor.plan.forecast import forecast
 from decoupled_diloco.monitor.plan.request import Machine, PlanRequest
 from diloco_lab.cli.commands import run_command
@@ -19,6 +18,7 @@ from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
 from diloco_lab.simulator.network import NetworkPath, VirtualLink
 from diloco_lab.simulator.replay import replay_decisions
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, in_cluster
 from facts import assert_mentions, numbers_in
 

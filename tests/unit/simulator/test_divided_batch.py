@@ -14,9 +14,9 @@ import pytest
 from decoupled_diloco.common.config import preset
 from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.net.messages import Message
-from decoupled_diloco.common.run.tape import read_tape
 from diloco_lab.simulator.network import NetworkPath
 from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.tape_reader import read_tape
 from scripted_run import Learner, Run
 
 

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco import Job, Shards
-from decoupled_diloco.common.run.tape import read_tape
 from diloco_lab.simulator.network import VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.tape_reader import read_tape
 from logged import logged
 from scripted_run import Learner, Run, new_model
 from torch import Tensor, nn

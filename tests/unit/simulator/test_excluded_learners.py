@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import preset
 from decoupled_diloco.common.data.job import Job
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.learner.state.identity import Script
 from diloco_lab.simulator.network import VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.tape_reader import read_tape
 from scripted_run import Learner, Run
 
 STEPS = 100

@@ -7,8 +7,8 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.common.run.tape import read_tape
 from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.tape_reader import read_tape
 
 TAPES = Path(__file__).parents[2] / "tapes"
 EXPECTED = json.loads((TAPES / "expected.json").read_text())

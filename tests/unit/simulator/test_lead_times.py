@@ -13,12 +13,12 @@ import pytest
 from decoupled_diloco.common.config import RunSettings, preset
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import Delta, LearnerHeartbeat, Message
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.syncer.protocol.weighting import Weighting
 from decoupled_diloco.syncer.rounds.types import ClosedRound
 from diloco_lab.simulator.network import NetworkPath, VirtualNetwork
 from diloco_lab.simulator.replay import replay_decisions
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, in_cluster
 from logged import logged
 

@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.net.messages import Call, Delta, Fetch, Keyframe, LearnerHeartbeat, Message, Update
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import model_hash
 from decoupled_diloco.learner.net.link import SessionLink
@@ -24,6 +23,7 @@ from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
 from diloco_lab.simulator.learners import Trainee
 from diloco_lab.simulator.network import NetworkPath
 from diloco_lab.simulator.replay import replay
+from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, training_run
 
 SETTINGS = RunSettings(steps=40, sync_every=6, fragments=3)

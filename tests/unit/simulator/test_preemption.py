@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye, Message
-from decoupled_diloco.common.run.tape import read_tape
 from diloco_lab.simulator.learner_lifetimes import steady
 from diloco_lab.simulator.network import NetworkPath
 from diloco_lab.simulator.replay import replay
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, in_cluster, run
 
 

@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
-from decoupled_diloco.common.errors import SettingError, TapeError
-from decoupled_diloco.common.run.tape import TapeWriter, read_tape
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.run.tape import TapeWriter
 from decoupled_diloco.syncer.protocol import weighting
 from diloco_lab.cli.commands import run_command
 from diloco_lab.simulator.replay import ReplayResult, replay, replay_decisions
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.tape_reader import TapeError, read_tape
 from diloco_lab.simulator.virtual_run import run
 from hostile import ALL_AT_ONCE, check_shown
 from hypothesis import HealthCheck, given, settings

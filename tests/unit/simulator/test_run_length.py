@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.net.messages import Message, Stop
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.learner.state.identity import Script
 from decoupled_diloco.monitor.plan.request import Machine
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.tape_reader import read_tape
 from scripted_run import Learner, LossyPath, Run
 
 

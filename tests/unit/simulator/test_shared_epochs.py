@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.run.tape import read_tape
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.tape_reader import read_tape
 from logged import logged
 from scripted_run import Learner, LossyPath, Run
 from torch.utils.data import BatchSampler

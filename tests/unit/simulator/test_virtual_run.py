@@ -14,7 +14,6 @@ import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import Diverged, Malformed, SettingError
 from decoupled_diloco.common.net.messages import Delta, Message, Plane
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.learner.state.mailbox import Arrival, Mailbox
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.syncer.rounds.types import Contribution
@@ -23,6 +22,7 @@ from diloco_lab.simulator.learner_lifetimes import VirtualMember, members_of, st
 from diloco_lab.simulator.network import NetworkPath, VirtualLink
 from diloco_lab.simulator.replay import replay_decisions
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster, run, training_run
 from hypothesis import given, settings
 from hypothesis import strategies as st

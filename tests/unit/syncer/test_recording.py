@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.run.tape import read_tape
 from decoupled_diloco.syncer.rounds.pacing import ABSENT_LEARNER_SECONDS
 from decoupled_diloco.syncer.rounds.recording import open_tape
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from diloco_lab.simulator.replay import ReplayedRounds
+from diloco_lab.simulator.tape_reader import read_tape
 from rounds_driver import SIZES, RoundsDriver
 
 
