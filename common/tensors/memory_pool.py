@@ -20,7 +20,6 @@ KEPT = 8
 _MADV_WIPEONFORK = 18
 """From Linux's mman.h. Python has no name for it."""
 
-_blocks: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 _unused: defaultdict[int, deque[mmap.mmap]] = defaultdict(lambda: deque(maxlen=KEPT))
 
 
@@ -49,11 +48,6 @@ def release_unused() -> None:
         unused.clear()
 
 
-def pool_bytes() -> int:
-    """Return the total size of the pool's blocks, in use or not. This is roughly its peak usage."""
-    return sum(map(len, _blocks))
-
-
 def _new_block(size: int) -> mmap.mmap:
     block = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if hasattr(mmap, "MADV_HUGEPAGE"):
@@ -63,5 +57,4 @@ def _new_block(size: int) -> mmap.mmap:
         # A forked loader worker would keep the old content of every block that this process then reuses.
         with suppress(OSError):  # a sandbox may lack it
             block.madvise(_MADV_WIPEONFORK)
-    _blocks.add(block)
     return block
