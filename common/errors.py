@@ -52,7 +52,7 @@ class MissingLibrary(SettingError, ImportError):
 
 
 class Unavailable(SettingError):
-    """This machine lacks a device or cannot complete a download. The same settings may work elsewhere, or later."""
+    """This machine lacks a usable device. The same settings may work elsewhere, or later."""
 
     exit_code = 8
 

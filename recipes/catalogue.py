@@ -20,11 +20,9 @@ ENTRY_POINTS = "decoupled_diloco.tasks"
 def make_task(settings: TaskSettings, data: Path | None = None) -> Task:
     """Create the task that `settings` names, with the file or folder `data`.
 
-    Raises SettingError if the task is not installed, or cannot run with its settings and files.
+    Raises SettingError if the task is not installed, or cannot be imported.
     """
-    task = _task_class(settings.task)(settings, data)
-    task.check()
-    return task
+    return _task_class(settings.task)(settings, data)
 
 
 def _task_class(name: str) -> type[Task]:

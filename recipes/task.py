@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from ..common.config import TaskSettings
 from ..common.errors import SettingError
@@ -29,6 +29,8 @@ WARM_UP_STEPS = 20
 """Steps over which a learner warms up its learning rate, whenever it joins, while Adam's moments are still noisy."""
 CLIP_NORM = 1.0
 EVALUATED_TOKENS: Mapping[Size, int] = {"small": 2**13, "full": 2**15}
+PASS_TOKENS = 2**12
+"""Tokens per forward pass during evaluation: enough to keep a core busy, few enough to fit in its cache."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,15 +70,6 @@ class Task(ABC):
     settings: TaskSettings
     path: Path | None = None
     """The data file or folder, or None for the task's default data."""
-    pass_tokens: ClassVar[int] = 2**12
-    """Tokens per forward pass during evaluation: enough to keep a core busy, few enough to fit in its cache."""
-
-    def check(self) -> None:  # noqa: B027 optional
-        """Validate the settings and files. Called before any other method, and must not import heavy libraries.
-
-        Raises:
-            SettingError: The task cannot run with these settings or files.
-        """
 
     @property
     @abstractmethod
@@ -204,23 +197,16 @@ class Task(ABC):
 
         for optimizer in optimizers:
             optimizer.zero_grad()
-        loss = self.backward(model, batch)
+        device = next(model.parameters()).device
+        loss = self.loss(model, tuple(tensor.to(device) for tensor in batch))
+        torch.autograd.backward(loss)
         torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
         rate = self.settings.inner_lr * schedule(fraction, local_step, warm_up_steps)
         for optimizer in optimizers:
             for group in optimizer.param_groups:
                 group["lr"] = rate * group.get("share", 1.0)
             optimizer.step()
-        return float(loss)
-
-    def backward(self, model: nn.Module, batch: Batch) -> Tensor:
-        """Compute the gradients of a batch, and return its detached loss."""
-        import torch
-
-        device = next(model.parameters()).device
-        loss = self.loss(model, tuple(tensor.to(device) for tensor in batch))
-        torch.autograd.backward(loss)
-        return loss.detach()
+        return float(loss.detach())
 
     def evaluate(self, model: nn.Module, part: Part, size: Size, seed: int) -> float:
         """Return the mean loss on fixed examples of a held-out part. Leaves the model in evaluation mode."""
@@ -229,7 +215,7 @@ class Task(ABC):
         length = self.settings.sequence_length
         device = next(model.parameters()).device
         held_out = self.held_out(part, max(1, EVALUATED_TOKENS[size] // length), seed)
-        rows = max(1, self.pass_tokens // length)
+        rows = max(1, PASS_TOKENS // length)
         total = 0.0
         model.eval()
         with torch.no_grad():

@@ -155,9 +155,7 @@ class Cell:
         return hashlib.sha256(json.dumps(whole, sort_keys=True).encode()).hexdigest()[:16]
 
     def make_task(self, data: Path | None) -> Task:
-        task = self.workload(self.task, data) if self.workload else make_task(self.task, data)
-        task.check()
-        return task
+        return self.workload(self.task, data) if self.workload else make_task(self.task, data)
 
     def with_rate(self, inner_lr: float) -> Cell:
         return replace(self, task=replace(self.task, inner_lr=inner_lr))
