@@ -22,6 +22,7 @@ from ..common.net.messages import (
     FRAGMENT_KINDS,
     MESSAGES,
     NAMED_KINDS,
+    SYNCER_KINDS,
     Plane,
     heartbeat_topic,
     prefix,
@@ -59,16 +60,7 @@ PUBLISHES: Mapping[Role, frozenset[str]] = {
 }
 """Message kinds that each role may publish in its own run, in addition to pings."""
 RECEIVES: Mapping[Role, tuple[str, ...]] = {
-    "syncer": (
-        "hello",
-        "learner_heartbeat",
-        "metrics",
-        "goodbye",
-        "stop",
-        "fetch",
-        "delta",
-        "seed",
-    ),
+    "syncer": SYNCER_KINDS,
     "learner": ("call",),
     "observer": ("call",),
 }

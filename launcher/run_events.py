@@ -55,9 +55,7 @@ class RunEvents:
                 case "left_before_start":
                     self.external_learners.discard(name)
                     notes.append(str(event.get("message")))
-                case "data_differs" | "rows_differ" | "data_repeated" | "no_older_checkpoints":
-                    notes.append(f"warning: {event.get('message')}")
-                case "rows_repeated":
+                case "data_differs" | "rows_differ" | "data_repeated" | "rows_repeated" | "no_older_checkpoints":
                     notes.append(f"warning: {event.get('message')}")
                 case "syncer_busy" | "syncer_stalled":
                     notes.append(str(event.get("message")))

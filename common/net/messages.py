@@ -615,17 +615,9 @@ MESSAGES: dict[str, type[Message]] = {
 FRAGMENT_KINDS = frozenset({"call", "delta", "seed"})
 ADDRESSED_KINDS = frozenset({"welcome", "notice", "receipt", "fragment", "keyframe"})
 """Message kinds that the syncer can send to one learner or observer, under that receiver's name."""
-NAMED_KINDS = ADDRESSED_KINDS | {
-    "hello",
-    "learner_heartbeat",
-    "metrics",
-    "goodbye",
-    "stop",
-    "fetch",
-    "delta",
-    "seed",
-    "ping",
-}
+SYNCER_KINDS = ("hello", "learner_heartbeat", "metrics", "goodbye", "stop", "fetch", "delta", "seed")
+"""Message kinds that are sent to the syncer, under the sender's name."""
+NAMED_KINDS = ADDRESSED_KINDS | {*SYNCER_KINDS, "ping"}
 BOTH_PLANES = frozenset({"heartbeat", "ping"})
 """Message kinds that are sent on both the control plane and the bulk plane."""
 
