@@ -466,10 +466,6 @@ class TaskSettings(Settings):
                 f"{FINE_TUNING_PAGE}"
             )
 
-    @property
-    def tokens_per_step(self) -> int:
-        return self.batch_sequences * self.sequence_length
-
 
 @dataclass(frozen=True, kw_only=True)
 class BrokerConfig(Settings):

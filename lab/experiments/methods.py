@@ -28,7 +28,7 @@ from torch import Tensor, nn
 
 from ..simulator.learners import PartialBatches, TaskTrainee, incarnation_of
 from ..simulator.network import TERM
-from ..simulator.settings import ClusterPlan, FailureModel
+from ..simulator.settings import ClusterPlan, FailureModel, batch_tokens
 from ..simulator.virtual_run import TraineeOf, VirtualRun, counting_run, in_cluster, version_zero
 from .ablations import UNCHANGED, Ablation, ReturningTrainee
 from .timeline import Step, Timeline
@@ -363,7 +363,7 @@ def _steps_for_equal_tokens(
 
     def merged(plan: ClusterPlan, failures: FailureModel, steps: int) -> int:
         chosen = replace(settings, steps=steps)
-        counted = counting_run(chosen, cut.parameters, task.settings.tokens_per_step, fragments=cut.P)
+        counted = counting_run(chosen, cut.parameters, batch_tokens(task.settings), fragments=cut.P)
         return in_cluster(counted, plan, failures).run().metrics.tokens_merged or 0
 
     wanted = merged(ClusterPlan(learners=plan.learners), FailureModel(), settings.steps)

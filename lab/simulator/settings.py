@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from decoupled_diloco.common.config import CodecName, Settings, setting
+from decoupled_diloco.common.config import CodecName, Settings, TaskSettings, setting
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.schema import MAX_COUNT
 from decoupled_diloco.monitor.plan.request import FLATTEN_NS, MERGE_NS, Machine, PlanRequest, parse_machines
@@ -204,3 +204,8 @@ class LinkModel(Settings):
     def exposed_seconds(self) -> float:
         """e = T (1 / utilization - 1): how long a step may wait for the network."""
         return self.step_seconds * (1 / self.utilization - 1)
+
+
+def batch_tokens(task: TaskSettings) -> int:
+    """Return the number of tokens in a whole batch of the built-in learner."""
+    return task.batch_sequences * task.sequence_length

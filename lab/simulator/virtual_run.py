@@ -47,7 +47,7 @@ from .network import (
     VirtualStorage,
     payload_bytes,
 )
-from .settings import ClusterPlan, FailureModel
+from .settings import ClusterPlan, FailureModel, batch_tokens
 
 MAX_STRETCH = 40.0
 """Limit of a virtual run's length, as a multiple of its length without failures."""
@@ -204,7 +204,7 @@ def run(
     torch.set_num_threads(1)
     check_quorum(settings, len(members_of(plan, failures, settings.seed, 0.0)))  # before a tape is started
     if plan.cost_only:
-        counted = counting_run(settings, int(plan.params), task_settings.tokens_per_step, tape=tape)
+        counted = counting_run(settings, int(plan.params), batch_tokens(task_settings), tape=tape)
         return _metrics(in_cluster(counted, plan, failures, on_progress=on_progress).run()) | {"model_hash": ""}
     task = make_task(task_settings, data)
     model = task.model(settings.seed)

@@ -20,6 +20,7 @@ from decoupled_diloco.recipes.evaluator import main as evaluate_run
 from decoupled_diloco.recipes.main import main
 from decoupled_diloco.recipes.text_task import load_corpus
 from decoupled_diloco.recipes.transformer import Transformer
+from diloco_lab.simulator.settings import batch_tokens
 from facts import raises_with
 from manual_syncer import ManualSyncer, settings
 from safetensors.torch import load_file
@@ -119,7 +120,7 @@ def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: ManualS
     assert run.plan.layout.fingerprint == layout_of(Transformer(TASK, seed=0)).fingerprint
     run.call()
     delta = run.delta()
-    assert delta.tokens_to - delta.tokens_from == (delta.steps_to - delta.steps_from) * TASK.tokens_per_step
+    assert delta.tokens_to - delta.tokens_from == (delta.steps_to - delta.steps_from) * batch_tokens(TASK)
     assert delta.norm > 0
     run.finish()
     assert ended(process) == 0

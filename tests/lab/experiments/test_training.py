@@ -20,7 +20,7 @@ from diloco_lab.experiments.ablations import Ablation
 from diloco_lab.experiments.methods import METHODS, Cell, streams, train
 from diloco_lab.experiments.runner import run
 from diloco_lab.simulator.learners import DetachedLink, TaskTrainee
-from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel, batch_tokens
 from diloco_lab.simulator.virtual_run import in_cluster, training_run, version_zero
 from facts import raises_with
 
@@ -72,8 +72,8 @@ def test_equal_tokens_are_merged_whoever_is_away_or_slow(cluster: dict[str, Any]
 def test_a_virtual_run_trains_on_as_many_tokens_as_the_other_methods() -> None:
     cell = replace(OURS, steps=48, settings={"sync_every": 24})
     counts = {method: train(replace(cell, method=method), 0).tokens for method in METHODS if method != "lone"}
-    counts["decoupled"] += TASK.tokens_per_step  # the pacer stops one step before the other learner
-    assert set(counts.values()) == {2 * 48 * TASK.tokens_per_step}, counts
+    counts["decoupled"] += batch_tokens(TASK)  # the pacer stops one step before the other learner
+    assert set(counts.values()) == {2 * 48 * batch_tokens(TASK)}, counts
 
 
 def test_a_learner_that_lost_slices_works_on_its_share_on_average() -> None:
@@ -81,14 +81,14 @@ def test_a_learner_that_lost_slices_works_on_its_share_on_average() -> None:
     for _ in range(10):
         trainee.begin_step(0.9)
         trainee.end_step()
-    assert trainee.session.adapter.tokens == 0.9 * 10 * TASK.tokens_per_step
+    assert trainee.session.adapter.tokens == 0.9 * 10 * batch_tokens(TASK)
     trainee.close()
 
 
 def test_learners_that_come_late_shorten_a_run_of_as_many_tokens_and_make_batches_larger() -> None:
     joined = replace(OURS, steps=18, cluster={"late": 2, "late_seconds": 12.0})
     ours, theirs, alone = (train(c, 0) for c in (joined, replace(joined, method="data-parallel"), OURS))
-    assert theirs.tokens == (12 * 2 + 6 * 4) * TASK.tokens_per_step
+    assert theirs.tokens == (12 * 2 + 6 * 4) * batch_tokens(TASK)
     assert math.isclose(ours.tokens, alone.tokens, rel_tol=0.1)
     assert ours.metrics["virtual_seconds"] < 0.85 * alone.metrics["virtual_seconds"]
 

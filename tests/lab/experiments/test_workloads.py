@@ -14,6 +14,7 @@ from diloco_lab.experiments import workloads
 from diloco_lab.experiments.catalogue import suite
 from diloco_lab.experiments.runner import train_one
 from diloco_lab.experiments.workloads import EXPERTS, TEXT, Experts, MixtureOfExperts, PostTraining
+from diloco_lab.simulator.settings import batch_tokens
 from facts import raises_with
 from torch.nn.functional import silu
 
@@ -58,7 +59,7 @@ def test_post_training_rejects_a_corpus_without_docstrings(tmp_path: Path) -> No
 def test_a_result_includes_the_metrics_of_its_workload() -> None:
     cell = replace(suite("mixture-of-experts").cells[0], task=TINY, steps=4)
     reported = train_one(cell, 1, None, compiled=False)
-    assert reported["tokens"] == 4 * TINY.tokens_per_step
+    assert reported["tokens"] == 4 * batch_tokens(TINY)
     assert reported["cell"] == cell.identity
     assert reported["lowest_load"] < 1 < reported["highest_load"]
 

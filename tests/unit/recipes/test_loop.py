@@ -15,6 +15,7 @@ from decoupled_diloco.learner.state.timing import Progress
 from decoupled_diloco.recipes import main
 from decoupled_diloco.recipes.task import Batch
 from decoupled_diloco.recipes.text_task import TextTask
+from diloco_lab.simulator.settings import batch_tokens
 
 TASK = TaskSettings(layers=1, width=32, sequence_length=8, batch_sequences=1, inner_lr=1e-2)
 
@@ -49,7 +50,7 @@ class Counting:
         return self.local_steps >= 3
 
     def step(self, tokens: int, loss: float) -> bool:
-        assert tokens == TASK.tokens_per_step
+        assert tokens == batch_tokens(TASK)
         self.local_steps = self.local_steps + 1
         self.losses.append(loss)
         return not self.finished

@@ -21,7 +21,7 @@ from diloco_lab.simulator.failures import Stretch
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, members_of, steady, step_seconds_of
 from diloco_lab.simulator.network import NetworkPath, VirtualLink
 from diloco_lab.simulator.replay import replay_decisions
-from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel, batch_tokens
 from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster, run, training_run
 from hypothesis import given, settings
@@ -224,7 +224,7 @@ def test_a_run_that_only_counts_merges_what_a_trained_one_does(adopt: str, apart
     """What comparisons at equal merged tokens rest on."""
     chosen, plan = RunSettings(steps=72, sync_every=6, fragments=3, adopt=adopt), ClusterPlan(learners=3, **apart)  # type: ignore[arg-type]
     real = training_run(chosen, make_task(TASK))
-    both = real, counting_run(chosen, real.store.model.plan.parameters, TASK.tokens_per_step)
+    both = real, counting_run(chosen, real.store.model.plan.parameters, batch_tokens(TASK))
     outcomes = [in_cluster(made, plan, FailureModel()).run() for made in both]
     names = ("merges", "tokens_reported", "tokens_merged", "merge_participation", "useful_share")
     first, second = ({name: getattr(outcome.metrics, name) for name in names} for outcome in outcomes)
@@ -267,7 +267,7 @@ def test_a_learner_that_is_absent_comes_back_as_another_and_less_is_merged() -> 
 def test_chips_fail_and_their_learners_work_with_what_is_left() -> None:
     plan = ClusterPlan(learners=4, chips=2_400_000, cost_only=True)
     told = run(plan, RunSettings(steps=200), TASK, FailureModel())
-    steady_tokens = told["virtual_seconds"] / FailureModel().step_seconds * TASK.tokens_per_step * 4
+    steady_tokens = told["virtual_seconds"] / FailureModel().step_seconds * batch_tokens(TASK) * 4
     assert 0.5 * steady_tokens < told["tokens_reported"] < 0.97 * steady_tokens
 
 
@@ -324,7 +324,7 @@ def test_merges_take_a_millisecond_for_a_small_model_and_their_rate_for_a_large_
     settings_ = RunSettings(steps=24, fragments=4)
 
     def seconds(parameters: float, merge_ns: float = ClusterPlan.merge_ns) -> float:
-        made = counting_run(settings_, int(parameters), TASK.tokens_per_step)
+        made = counting_run(settings_, int(parameters), batch_tokens(TASK))
         in_cluster(made, ClusterPlan(cost_only=True, params=parameters, merge_ns=merge_ns), FailureModel())
         return made.merge_seconds
 
