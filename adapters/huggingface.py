@@ -285,7 +285,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if self._batch_index is not None:
             args.gradient_accumulation_steps = self._script_accumulation  # checkpoints store the arguments
             self._batch_index += len(self._batches)
-            control.should_epoch_stop |= self._batch_index >= self._epoch_batches and not self._training.outlasts_length
+            has_reached_length = self._batch_index >= self._epoch_batches
+            control.should_epoch_stop |= has_reached_length and not self._training.feed.outlasts_length
         loss = None
         self._loss_steps += 1
         if self._loss_steps >= min(state.logging_steps or LOSS_STEPS, LOSS_STEPS):
@@ -503,7 +504,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     def _run_epochs(self, run_epoch: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
         """Run epochs until the run ends; a fast learner needs more than the Trainer has planned."""
         trainer = self._trainer
-        divides_batch = self._training.divides_accumulation or self._training.may_divide_rows
+        divides_batch = self._training.sizer.divides_accumulation or self._training.sizer.may_divide_rows
         self._epoch_batches = arguments["steps_in_epoch"]
         # Otherwise, the loader would start over after the planned steps, although it has batches left.
         if divides_batch or not has_length(arguments["train_dataloader"]):
@@ -556,7 +557,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     ) -> Any:
         self._reseed_if_resumed()
         if self._batch_index is not None:
-            if self._training.divides_accumulation:
+            if self._training.sizer.divides_accumulation:
                 # The Trainer steps at multiples of this argument, and some subclasses divide their loss by it.
                 num_batches = self.session.accumulation_steps(self._batch_index)
                 self._trainer.args.gradient_accumulation_steps = num_batches

@@ -257,10 +257,10 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         self._epoch_is_empty = False
         self._limits.restore()
-        if self._training.divides_accumulation:
+        if self._training.sizer.divides_accumulation:
             trainer.accumulate_grad_batches = self._training.session.accumulation_steps(batch_idx)
         fetcher = trainer.fit_loop._data_fetcher  # noqa: SLF001
-        if self._training.outlasts_length and fetcher.length is not None:
+        if self._training.feed.outlasts_length and fetcher.length is not None:
             fetcher.length = sys.maxsize  # until the next epoch, which measures the loader again
 
     def on_train_batch_end(
@@ -278,7 +278,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
                 self._training.step(self._pending.take(), loss)
             self._log_run_metrics(trainer)
             is_run_epoch_over = self._epochs is not None and self._epochs.is_epoch_over
-            if self._training.may_end_epoch and (is_run_epoch_over or self._training.is_epoch_exhausted):
+            if self._training.may_end_epoch and (is_run_epoch_over or self._training.feed.is_epoch_exhausted):
                 self._end_epoch_early(trainer)
         elif not pl_module.automatic_optimization:
             self._pending.watch_gradients()
@@ -371,7 +371,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def _scheduling(self, trainer: Trainer) -> Iterator[None]:
         """Enclose an update of the rates. Schedules count the script's steps, so they must see the script's length."""
         current = trainer.accumulate_grad_batches
-        if self._training.divides_accumulation:
+        if self._training.sizer.divides_accumulation:
             trainer.accumulate_grad_batches = self._script_accumulation
         self._is_scheduling = True
         try:
@@ -382,7 +382,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             trainer.accumulate_grad_batches = current
 
     def _is_last_batch(self, trainer: Trainer, has_reached_length: Callable[[], bool]) -> bool:
-        return trainer.is_last_batch if self._training.outlasts_length else has_reached_length()
+        return trainer.is_last_batch if self._training.feed.outlasts_length else has_reached_length()
 
     def _end_epoch_early(self, trainer: Trainer) -> None:
         loop = trainer.fit_loop.epoch_loop

@@ -116,8 +116,9 @@ class Training:
         with requiring_grad(untrained, value=False), requiring_grad(trained_later, value=True):
             session = join(model, [*as_list(optimizer), *placeholder_for(added_later)], **options)
         self.session = session
-        self._feed = session.adapter.feed
-        self._feed.declare_loader()
+        self.feed = session.adapter.feed
+        self.sizer = self.feed.work.sizer
+        self.feed.declare_loader()
         session.adapter.allow_without_optimizer([*untrained, *added_later])
         self._warnings = session.adapter.warnings
         self._warnings.rewordings = _FOR_TRAINERS
@@ -161,26 +162,6 @@ class Training:
         fraction = self.session.progress.fraction
         last_step = self.script_steps if fraction == 1 else self.script_steps - 1
         return min(round(fraction * self.script_steps), last_step)
-
-    @property
-    def divides_accumulation(self) -> bool:
-        """Whether the trainer must take its gradient accumulation from the session."""
-        return self._feed.work.sizer.divides_accumulation
-
-    @property
-    def may_divide_rows(self) -> bool:
-        """Whether the trainer's loader may yield smaller batches than it would alone."""
-        return self._feed.work.sizer.may_divide_rows
-
-    @property
-    def outlasts_length(self) -> bool:
-        """Whether the loader's current epoch has more batches than its length says, so the trainer must not stop."""
-        return self._feed.outlasts_length
-
-    @property
-    def is_epoch_exhausted(self) -> bool:
-        """Whether the trainer has trained on the last batch of such an epoch."""
-        return self._feed.is_epoch_exhausted
 
     def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
         """Until close(), call `wrapper(original, ...)` in place of one object's method."""
@@ -238,21 +219,21 @@ class Training:
     def compare_rows(self, loader: Any) -> None:
         """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
         if is_table(loader):
-            self._feed.compare_rows(loader.dataset, loader)
+            self.feed.compare_rows(loader.dataset, loader)
 
     def divide(self, loader: Any, **options: Any) -> bool:
         """Until close(), make `loader` read this learner's part of its data. See Feed.divide()."""
         self._loader_cleanup.close()  # a loader that has been reloaded must not stay in memory
-        return self._may_share_rows and self.active and self._feed.divide(loader, self._loader_cleanup, **options)
+        return self._may_share_rows and self.active and self.feed.divide(loader, self._loader_cleanup, **options)
 
     def count_batches(self, batches: Sequence[Any]) -> None:
         """Record that the trainer has trained on these batches of its loader."""
-        self._feed.count_batches(batches)
+        self.feed.count_batches(batches)
 
     @property
     def may_end_epoch(self) -> bool:
         """Whether the trainer can drop the rest of its loader's batches now, which returns their rows to the lease."""
-        return self.active and self._feed.may_end_epoch
+        return self.active and self.feed.may_end_epoch
 
     def step(self, tokens: int, loss: float | Tensor | None) -> None:
         self.set_rates(advance=False)  # the session checks this step's rates, which the scheduler has overwritten

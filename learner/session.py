@@ -698,7 +698,6 @@ class Session:
             ```
         """
         progress = self.progress
-        self._recorder.scales_lr |= progress.learners > 1
         self._job_check.rate_set_at = self.local_steps
         self._job_check.schedule = schedule
         peak = find_peak(schedule) if progress.delay else 0.0

@@ -34,8 +34,6 @@ class StepRecorder:
         self.losses = LossWatch()
         self.has_data = True
         """False once the script has called finish()."""
-        self.scales_lr = False
-        """Whether Session.learning_rate() has adapted the script's schedule to several learners."""
 
     def start(self) -> None:
         """Start timing the first step. Call it when the session is ready, so that the setup is not counted."""
@@ -74,7 +72,6 @@ class StepRecorder:
                 counters.versions,
                 remaining,
                 awaits_rows,
-                self.scales_lr,
                 self._checks.optimizers.peak_lr,
                 self.losses.first.checksum if compares_losses else 0,
             )

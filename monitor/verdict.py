@@ -66,12 +66,9 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     """
     verdict = _judge_losses(status, records, run)
     outliers = [learner.name for learner in status.learners if learner.outlier_reason and not learner.diverged]
-    if verdict.alert is None or not (outliers or status.metrics.lr_scaled):
+    if verdict.alert is None or not outliers:
         return verdict
-    if outliers:
-        advice = f"but first see the warning about {first_names(outliers)}, which may be the cause"
-    else:
-        advice = "the learners took fewer steps than the script, so the run held the peak rate for longer"
+    advice = f"but first see the warning about {first_names(outliers)}, which may be the cause"
     return verdict._replace(alert=replace(verdict.alert, message=f"{verdict.alert.message}; {advice}"))
 
 

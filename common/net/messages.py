@@ -420,8 +420,6 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """What the learner has read, if the run leases its rows."""
     awaits_rows: bool = False
     """Whether the learner is idle because it has done its part of the shared job, and waits for more."""
-    scales_lr: bool = False
-    """Whether the learner's script uses the learning rate that is scaled for a shared job."""
     peak_lr: Annotated[float, Meta(ge=0, le=MAX_LR)] = 0.0
     """The highest learning rate of the learner's optimizers so far; 0 = unknown."""
     first_step_seconds: Seconds = 0.0

@@ -115,8 +115,6 @@ class RunMetrics(_StoredMetrics):
     """Whether a lower training loss is known to mean a better model, as declared by the run's first learner."""
     steps_per_second: float | None = None
     """Global steps per second, if the learners share the job. It rises with each learner that joins."""
-    lr_scaled: bool | None = None
-    """Whether several learners have taken fewer steps than their script, and so delayed the learning rate's decay."""
     ended_early: str | None = None
     """Why the run ended before its planned last step; otherwise empty."""
     max_time_seconds: float | None = None

@@ -217,7 +217,6 @@ class HeartbeatReporter:
             first_losses=status.first_losses,
             data=self._mailbox.work.report,
             awaits_rows=status.awaits_rows,
-            scales_lr=status.scales_lr,
             peak_lr=min(status.peak_lr, MAX_LR),
             first_step_seconds=_seconds(times.first_step_seconds),
             mean_step_seconds=_seconds(times.mean_step_seconds),

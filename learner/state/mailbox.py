@@ -126,7 +126,6 @@ class TrainingStatus(NamedTuple):
     """For each fragment, the published version that was last applied to the model."""
     remaining: tuple[int, ...] | None = None
     awaits_rows: bool = False
-    scales_lr: bool = False
     peak_lr: float = 0.0
     first_losses: int = 0
 

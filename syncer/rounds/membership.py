@@ -220,10 +220,6 @@ class Member:
         return self.heartbeat.download_seconds if self.heartbeat else 0.0
 
     @property
-    def scales_lr(self) -> bool:
-        return self.heartbeat.scales_lr if self.heartbeat else False
-
-    @property
     def remaining(self) -> tuple[int, ...] | None:
         """The fragments on which an idle learner still has unmerged work; None while the learner trains."""
         return self.heartbeat.remaining if self.heartbeat else None

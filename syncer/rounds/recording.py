@@ -43,7 +43,6 @@ HEARTBEAT_FIELDS = (
     "remaining",
     "awaits_rows",
     "data",
-    "scales_lr",
     "batch_share",
     "mean_batch_share",
 )

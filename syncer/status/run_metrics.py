@@ -180,7 +180,6 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
         step=rounds.clock.t,
         steps_total=settings.steps,
         passes=passes,
-        lr_scaled=None if rounds.shared is None else len(everyone) > 1 and any(m.scales_lr for m in everyone),
         steps_per_second=None
         if rounds.shared is None
         else round(rounds.shared.fraction_per_second * settings.steps, 6),

@@ -27,7 +27,7 @@ def test_the_defaults_close_most_of_the_gap_to_one_machine(tmp_path: Path, monke
     assert (tmp_path / "same-job.jsonl").read_text().count("\n") == 2, "the second command trains nothing"
     alone, default = read_results(tmp_path / "same-job.jsonl").values()
     control = train(JOBS["separable"], Trial("separable", "control", 2, 1))
-    assert default.steps == pytest.approx(134, abs=2)
+    assert default.steps == pytest.approx(200, abs=2)
     assert abs(default.loss - alone.loss) < (control.loss - alone.loss) / 2
 
 

@@ -164,7 +164,6 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "first_losses": COUNTS,
     "batch_share": st.floats(2**-32, 1),
     "mean_batch_share": st.floats(2**-32, 1),
-    "scales_lr": st.booleans(),
     "data": st.none() | REPORTS,
     "awaits_rows": st.booleans(),
     "chosen_sync_every": st.integers(0, 10**6),

@@ -104,15 +104,6 @@ def test_an_evaluation_loss_is_judged_whatever_the_training_loss_means() -> None
     assert verdict("script", line(5.5, 2.0, 4.0), should_fall=False).has_risen
 
 
-@pytest.mark.parametrize("lr_scaled", [False, True])
-def test_the_advice_says_if_the_run_has_changed_the_rate(lr_scaled: bool) -> None:
-    metrics = RunMetrics(run="r", state="finished", step=400, steps_total=400, lr_scaled=lr_scaled)
-    rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss} for t, loss in [(0, 3.0), (400, 5.0)]]
-    alert = judge(RunStatus(metrics=metrics, evaluations=rows), [], "r").alert
-    assert alert is not None
-    assert ("held the peak rate for longer" in alert.message) == lr_scaled
-
-
 @pytest.mark.parametrize("repeats", [1, 4, 20])
 @pytest.mark.parametrize("groups", [2, 4, 30])
 def test_the_swings_of_grouping_by_length_are_no_rise_but_a_real_one_is(groups: int, repeats: int) -> None:

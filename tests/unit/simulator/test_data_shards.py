@@ -390,12 +390,12 @@ def test_endless_shards_each_give_their_part_or_get_a_warning(distinct: int, *, 
     assert corpus.warnings == (set() if is_declared else {"rows_repeated"})
 
 
-def test_extra_work_continues_each_endless_shard() -> None:
-    corpus = Corpus([0] * 8, 800, 4, accumulation=1)
+def test_a_short_job_that_keeps_its_steps_continues_each_endless_shard() -> None:
+    corpus = Corpus([0] * 8, 400, 4, accumulation=1)
     for name in "abcd":
         corpus.add(name, seconds=0.3, reads=lambda _, shard: ([(shard, row)] for row in count()), endless=True)
     trained, distinct = corpus.finish()
-    assert distinct == trained == pytest.approx(1270, rel=0.03)
+    assert distinct == trained == pytest.approx(4 * 400, rel=0.03)
     assert not corpus.warnings
 
 

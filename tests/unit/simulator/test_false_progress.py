@@ -13,7 +13,7 @@ from diloco_lab.simulator.network import VirtualStorage
 from scripted_run import Learner, Run
 
 STEPS = Job(steps=100)
-EPOCHS = Job(epochs=4, dataset_size=200, batch_size=4)
+EPOCHS = Job(epochs=4, dataset_size=200, batch_size=4, divide_rows=False)
 
 
 def finished_after_a_lie(length: Job, **claims: Any) -> Run:

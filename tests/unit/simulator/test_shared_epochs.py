@@ -189,7 +189,7 @@ def test_a_lone_learner_keeps_its_steps_and_schedule(rows: int, epochs: float, s
 
 @pytest.mark.parametrize(("rows", "epochs"), [(2, 1), (3, 40), (40, 1), (2400, 0.5)])
 def test_small_and_fractional_jobs_finish(rows: int, epochs: float) -> None:
-    script = Script(Run(4), rows, epochs)
+    script = Script(Run(4, divide="steps"), rows, epochs)
     script.run.finish(*map(script.add, "abcd"))
     assert len(set(script.seen)) >= min(1, epochs) * rows
     assert len(script.seen) <= 1.05 * epochs * rows + 4 * 2 * 4, "at most two spare steps of each learner"
