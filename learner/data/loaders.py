@@ -99,10 +99,10 @@ def copy_batch(batch: Any) -> Any:
         copied.update({key: copy_batch(value) for key, value in batch.items()})
         return copied
     if is_dataclass(batch) or isinstance(batch, SimpleNamespace):
-        copied = copy(batch)
+        record = copy(batch)
         for name, value in getattr(batch, "__dict__", {}).items():
-            object.__setattr__(copied, name, copy_batch(value))
-        return copied
+            object.__setattr__(record, name, copy_batch(value))
+        return record
     return batch
 
 

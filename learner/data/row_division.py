@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from copy import copy
 from dataclasses import dataclass, field
@@ -203,7 +203,7 @@ class PieceCollator:
         if loader.num_workers:
             self.piece_rows.share_memory_()  # type: ignore[no-untyped-call]
 
-    def __call__(self, rows: Sequence[Any]) -> list[list[Any]]:
+    def __call__(self, rows: list[Any]) -> list[list[Any]]:
         size = int(self.piece_rows)
         if size == self._rows:
             return [[None, self._collate(rows)]]

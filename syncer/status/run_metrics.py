@@ -167,7 +167,6 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
     settings = rounds.settings
     members = rounds.members
     counters = members.counters.total()
-    everyone = members.by_name.values()
     passes = None
     passes_total = settings.steps * rounds.clock.pacing.passes_per_step
     if (shared := rounds.shared) is not None:

@@ -34,7 +34,9 @@ def test_a_token_gets_the_weighted_output_of_its_two_best_experts() -> None:
 def test_the_balancing_loss_trains_the_router_but_is_not_reported() -> None:
     task = MixtureOfExperts(TINY)
     model, batch = task.model(0), next(task.batches(0, "a", 1))
-    assert task.backward(model, batch) == TextTask.loss(task, model, batch)
+    loss = task.loss(model, batch)
+    torch.autograd.backward(loss)
+    assert loss == TextTask.loss(task, model, batch)
     gradient = model.get_parameter("blocks.0.mlp.router.weight").grad  # a new model's head passes on no other gradient
     assert gradient is not None
     assert gradient.any()
