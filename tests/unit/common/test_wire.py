@@ -305,8 +305,9 @@ def unbounded_parts(kind: inspect.Type, path: str) -> list[str]:
 
 def test_every_field_of_every_message_declares_its_limits() -> None:
     unbounded = {path for kind in MESSAGES.values() for path in unbounded_parts(inspect.type_info(kind), "")}
-    # The frame's size limits a payload, `Settings` checks its own values, and a row hash uses all 64 bits.
-    assert unbounded == {".payload", ".settings", ".task", ".row_counts"}
+    # The frame's size limits a payload, `Settings` and `Job` check their own values, and a row hash uses all 64 bits.
+    of_job = {f".job.{name}" for name in ("steps", "epochs", "dataset_size", "batch_size", "accumulation", "start")}
+    assert unbounded == {".payload", ".settings", ".task", ".row_counts", *of_job}
 
 
 @pytest.mark.parametrize(
@@ -315,6 +316,10 @@ def test_every_field_of_every_message_declares_its_limits() -> None:
         (Hardware, {"machine": "\x1b[2J"}),
         (Provenance, {"base": "\u202e"}),
         (RowSample, {"rows": 1, "is_stored": True, "columns": [["a\nb", []]]}),
+        (Job, {"steps": -1}),
+        (Job, {"epochs": float("nan")}),
+        (Job, {"accumulation": 2**60}),
+        (Job, {"start": {"step": 1.0}}),
         (DataReport, {"drawn": [[4, 4]]}),
         (DataReport, {"corpus": {"key": -1}}),
         (DataReport, {"corpus": {"key": 1, "is_table": True}}),
@@ -323,7 +328,7 @@ def test_every_field_of_every_message_declares_its_limits() -> None:
     ],
 )
 def test_an_invalid_value_is_malformed_at_any_depth(kind: Any, values: dict[str, Any]) -> None:
-    with pytest.raises(Malformed, match=r"printable|regex|empty|tables|probes"):
+    with pytest.raises(Malformed, match=r"printable|regex|empty|tables|probes|the job's"):
         parse(values, kind, "field")
 
 
