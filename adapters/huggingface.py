@@ -299,7 +299,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         control.should_training_stop |= not self._training.active
         if (epochs := self._epochs) is not None and not self.session.preempted:
             state.epoch = epochs.step / epochs.steps_per_epoch
-            control.should_epoch_stop |= self._training.may_end_epoch and epochs.is_epoch_over
+            control.should_epoch_stop |= self._training.may_end_epoch and epochs.is_epoch_over()
         if self.session.finished:
             _request_last_checkpoint(args, state, control)
 

@@ -262,6 +262,11 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         fetcher = trainer.fit_loop._data_fetcher  # noqa: SLF001
         if self._training.feed.outlasts_length and fetcher.length is not None:
             fetcher.length = sys.maxsize  # until the next epoch, which measures the loader again
+        # This is decided before the batch, because a script may step its scheduler if `trainer.is_last_batch`.
+        completes_step = (batch_idx + 1) % trainer.accumulate_grad_batches == 0
+        if self._epochs is not None and self._training.may_end_epoch and completes_step:
+            is_last = self._epochs.is_epoch_over(ahead=int(self._training.feed.work.has_peers))
+            trainer.fit_loop.epoch_loop.batch_progress.is_last_batch |= is_last
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
@@ -277,8 +282,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             with self._scheduling(trainer):
                 self._training.step(self._pending.take(), loss)
             self._log_run_metrics(trainer)
-            is_run_epoch_over = self._epochs is not None and self._epochs.is_epoch_over
-            if self._training.may_end_epoch and (is_run_epoch_over or self._training.feed.is_epoch_exhausted):
+            if self._training.may_end_epoch and self._training.feed.is_epoch_exhausted:
                 self._end_epoch_early(trainer)
         elif not pl_module.automatic_optimization:
             self._pending.watch_gradients()

@@ -37,12 +37,11 @@ class RunEpochs:
         """The script's epoch that the trainer's current one stands for, counting from 0."""
         return self._ended
 
-    @property
-    def is_epoch_over(self) -> bool:
-        """Whether the run has completed an epoch that the trainer has not ended yet, other than its last."""
+    def is_epoch_over(self, *, ahead: int = 0) -> bool:
+        """Whether the run has completed an epoch, other than its last, after `ahead` more steps of this learner."""
         # Evaluating the same global weights again would use up the patience of early stopping.
         has_new_weights = self._session.adapter.versions != self._versions
-        return has_new_weights and (self._ended + 1) * self.steps_per_epoch <= self.step < self.steps
+        return has_new_weights and (self._ended + 1) * self.steps_per_epoch <= self.step + ahead < self.steps
 
     def end_epoch(self) -> None:
         """Record that the trainer has ended an epoch, on request or at the end of its loader."""

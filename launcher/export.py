@@ -102,7 +102,7 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
         _make_readable(target)
     if base.provenance.local:
         echo(f"diloco: {base.provenance.describe_local()}", err=True)
-    echo(f"diloco: {_SCRIPT_CHANGES}", err=True)
+    echo(f"note: {_SCRIPT_CHANGES}", err=True)
 
 
 def _adapter_config(provenance: Provenance) -> dict[str, Any]:

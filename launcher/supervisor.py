@@ -40,7 +40,10 @@ _REST_STOP_SECONDS = 1.0
 _LEARNERS_FINISH_SECONDS = 20.0
 _EVALUATOR_FINISH_SECONDS = 120.0
 """How long the built-in learners and the evaluator get to exit on their own after the syncer has finished."""
-_NOT_JOINED = "{name} has not joined after {seconds:.0f} s; unless it is loading, " + outcome.HOW_TO_JOIN
+_NOT_JOINED = (
+    "{name} has not joined after {seconds:.0f} s, which is normal while it loads or downloads. If it is training "
+    "already, " + outcome.HOW_TO_JOIN
+)
 _ONLY_LOCAL = (
     "--wait-for {wait_for} exceeds --learners {learners}; start the others on this machine, or add --via, "
     "--advertise or --host to accept other machines"

@@ -168,6 +168,8 @@ def _below_quorum(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> str:
     count = f"{len(able)} of the {run.quorum} learners that --quorum requires can answer"
     if able:
         count += f" ({first_names(able)})"
+    elif not learners:  # as while the learners of a resumed run are loading
+        return "no learner has joined yet"
     return _listed(count, (_why_absent(learner) for learner in learners if not learner.can_answer))
 
 

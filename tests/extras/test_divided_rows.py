@@ -58,6 +58,8 @@ if framework == "lightning":
 
     class Model(L.LightningModule):
         def training_step(self, batch, _):
+            if self.trainer.is_last_batch:
+                pathlib.Path(f"last-{{os.getpid()}}-{{self.current_epoch}}").touch()
             return loss_of(self.layer, **batch)
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters(), 1e-3)
@@ -145,6 +147,8 @@ def test_two_learners_take_the_scripts_steps_on_half_of_its_rows(arguments: str,
     assert [mode(map(len, log)) for log in logs] == [BATCH // 2] * 2 * ranks
     steps = [int(file.read_text()) for file in tmp_path.glob("step-*.txt")]
     assert steps == pytest.approx([EPOCHS * ROWS / BATCH / ranks] * 2 * ranks, rel=0.05)
+    if arguments in ("lightning", "lightning workers"):
+        assert len(list(tmp_path.glob("last-*-0"))) == 2 * ranks, "training_step() sees the end of the first epoch"
 
 
 def test_the_ranks_of_a_fast_learner_read_beyond_the_length_of_their_stream(tmp_path: Path) -> None:
