@@ -47,5 +47,8 @@ def test_a_run_that_a_false_report_ended_can_be_extended(length: Job, claims: di
 
     run.network.restart_syncer(steps=180)
     returned = [run.add(name, length, Learner.train, at=run.network.now + 1) for name in "ab"]
-    assert run.finish(*returned) == pytest.approx([steps + 80 for steps in before], abs=3)
+    after = run.finish(*returned)
+    added = [learner.session.local_steps for learner in returned]  # the first to return starts a little earlier
+    assert sum(added) == pytest.approx(2 * 80, abs=3)
+    assert after == pytest.approx([steps + max(added) for steps in before], abs=3)
     assert run.network.rounds.clock.t == 180

@@ -13,7 +13,7 @@ from scripted_run import Learner, Run
 STEPS = Job(steps=500)
 """So short that each learner takes all of the steps."""
 SHARED_STEPS = Job(steps=5000)
-EPOCHS = Job(epochs=1, dataset_size=20_000, batch_size=4)
+EPOCHS = Job(epochs=1, dataset_size=20_000, batch_size=4, divide_rows=False)
 
 
 def add_learner(run: Run, name: str, length: Job, seconds: float, at: float = 0.0) -> dict[float, float]:
@@ -39,7 +39,7 @@ def finish(run: Run) -> float:
 
 
 def test_a_run_waits_for_enough_live_learners_and_plans_its_epochs_for_them() -> None:
-    run, length = Run(1, wait_for=2), Job(epochs=1, dataset_size=160, batch_size=4)
+    run, length = Run(1, wait_for=2), Job(epochs=1, dataset_size=160, batch_size=4, divide_rows=False)
     dead = run.add("dead", length, Learner.train)
     run.network.at(4.9, dead.link.abandon)
     home, cloud = add_learner(run, "home", length, 0.5, at=5), add_learner(run, "cloud", length, 0.5, at=100)
@@ -55,7 +55,7 @@ def test_a_run_waits_for_enough_live_learners_and_plans_its_epochs_for_them() ->
     run.network.at(99, check_waiting)
     finish(run)
     assert 100 < min(home) == min(cloud) < 102
-    assert (run.rounds.settings.steps, run.rounds.settings.quorum) == (27, 1)
+    assert (run.rounds.settings.steps, run.rounds.settings.quorum) == (20, 1)
 
 
 def test_a_run_that_has_begun_does_not_wait_again() -> None:

@@ -38,7 +38,7 @@ def test_the_estimate_matches_a_lone_run_that_compiles_and_evaluates() -> None:
     for name in "abcd":
         four.add(name, two_epochs(), script)
     alone, together = finish(lone), finish(four)
-    assert (together.passes or 0) > 3
+    assert together.passes == pytest.approx(2, rel=0.02)
     assert (together.alone_epochs, together.alone_steps) == (2, 200)
     assert together.alone_seconds == pytest.approx(alone.seconds, rel=0.05)
     assert describe_worth(alone) == ""
