@@ -87,7 +87,7 @@ class RowDivider:
 
     def __init__(self, work: LearnerProgress, reads_per_batch: int = 1) -> None:
         self.work = work
-        self._reads_per_batch = reads_per_batch
+        self.reads_per_batch = reads_per_batch
         self._iteration = _Iteration()
 
     def note_read(self, iteration: _Iteration, batch: _Batch) -> None:
@@ -109,7 +109,7 @@ class RowDivider:
     def count_trained(self, batches: int) -> None:
         """Record that the current step trains on this many more of the loader's batches."""
         untrained = self._iteration.untrained
-        trained = [untrained.popleft() for _ in range(min(batches * self._reads_per_batch, len(untrained)))]
+        trained = [untrained.popleft() for _ in range(min(batches * self.reads_per_batch, len(untrained)))]
         for batch in trained:
             self.work.sizer.count_micro_batch(batch.rows)
         if trained and trained[-1].positions is not None:
@@ -232,7 +232,10 @@ class PieceReader:
         self._fewest = fewest
         self._pieces: deque[list[Any]] = deque()
         """The pieces that have been read but not yielded. They outlast an iteration, since the run counts them."""
-        divider.work.sizer.allow_rows(sorted({math.ceil(rows / count) for count in range(1, rows + 1)}), rows)
+        sizes = sorted({math.ceil(rows / count) for count in range(1, rows + 1)})
+        if divider.reads_per_batch > 1:  # Accelerate's dispatcher drops a row if the ranks' pieces are unequal
+            sizes = [size for size in sizes if rows % size == 0]
+        divider.work.sizer.allow_rows(sizes, rows)
 
     def read(self, read_epoch: Callable[[], Iterable[list[list[Any]]]], length: int | None) -> Iterator[Any]:
         """Yield the pieces of one epoch, which has `length` of the script's batches if that is known."""

@@ -109,8 +109,8 @@ pathlib.Path(f"step-{{os.getpid()}}.txt").write_text(str(global_step))
 """
 
 
-def train(place: Path, *arguments: str, ranks: int = 1) -> list[list[list[str]]]:
-    """Run the script on two learners, check its visits to each row, and return the batches of each process."""
+def train(place: Path, *arguments: str, ranks: int = 1, misplaced: float = 0.02) -> list[list[list[str]]]:
+    """Run the script on two learners, and return the batches of each process. Few visits may be `misplaced`."""
     (place / "train.py").write_text(SCRIPT)
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
     command = [sys.executable, *(torchrun if ranks > 1 else []), "train.py", *arguments]
@@ -125,7 +125,8 @@ def train(place: Path, *arguments: str, ranks: int = 1) -> list[list[list[str]]]
     logs = [[line.split() for line in file.read_text().splitlines()] for file in place.glob("rows-*.txt")]
     visits = Counter(row for log in logs for batch in log for row in batch)
     assert len(visits) == ROWS, up.output
-    assert sum(abs(count - EPOCHS) for count in visits.values()) <= 0.02 * EPOCHS * ROWS, up.output
+    assert sum(abs(count - EPOCHS) for count in visits.values()) <= misplaced * EPOCHS * ROWS, up.output
+    assert visits.total() == pytest.approx(EPOCHS * ROWS, rel=0.02)
     return logs
 
 
@@ -152,7 +153,8 @@ def test_two_learners_take_the_scripts_steps_on_half_of_its_rows(arguments: str,
 
 
 def test_the_ranks_of_a_fast_learner_read_beyond_the_length_of_their_stream(tmp_path: Path) -> None:
-    logs = train(tmp_path, "huggingface", "stream", "uneven", ranks=2)
+    # A stream's job is counted in steps, so the fast learner may begin a third pass before the slow one ends the second.
+    logs = train(tmp_path, "huggingface", "stream", "uneven", ranks=2, misplaced=0.05)
     rows = sorted(sum(map(len, log)) for log in logs)
     assert rows[-1] > 2 * rows[0]
 
