@@ -153,7 +153,7 @@ def test_two_learners_take_the_scripts_steps_on_half_of_its_rows(arguments: str,
 
 
 def test_the_ranks_of_a_fast_learner_read_beyond_the_length_of_their_stream(tmp_path: Path) -> None:
-    # A stream's job is counted in steps, so the fast learner may begin a third pass before the slow one ends the second.
+    # A stream's job is counted in steps, so the fast learner may begin a third pass before the second is over.
     logs = train(tmp_path, "huggingface", "stream", "uneven", ranks=2, misplaced=0.05)
     rows = sorted(sum(map(len, log)) for log in logs)
     assert rows[-1] > 2 * rows[0]
