@@ -1,7 +1,7 @@
 """Decoupled DiLoCo: train one model on distant, heterogeneous and unreliable machines.
 
-Start with `join` for your own training loop, or with `attach` for a Hugging Face or Lightning Trainer. Names that need
-torch are imported on first use, so that the broker never loads it.
+Start with `join_epochs` for a loop over epochs, `join` for any other loop, or `attach` for a Hugging Face or Lightning
+Trainer. Names that need torch are imported on first use, so that the broker never loads it.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from .common.version import __version__
 
 if TYPE_CHECKING:
     from .adapters.attach import attach
+    from .adapters.epoch_loop import EpochLoop, join_epochs
     from .learner.data.shards import Shards
     from .learner.observer import Observer
     from .learner.options import DataOptions, TensorOptions
@@ -24,6 +25,7 @@ __all__ = [
     "DataOptions",
     "DilocoError",
     "Diverged",
+    "EpochLoop",
     "Job",
     "LimitReached",
     "Observer",
@@ -38,10 +40,13 @@ __all__ = [
     "__version__",
     "attach",
     "join",
+    "join_epochs",
 ]
 
 _MODULES = {
     "attach": ".adapters.attach",
+    "join_epochs": ".adapters.epoch_loop",
+    "EpochLoop": ".adapters.epoch_loop",
     "join": ".learner.session",
     "Session": ".learner.session",
     "Shards": ".learner.data.shards",

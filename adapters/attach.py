@@ -83,5 +83,5 @@ def _adapter_for(trainer: object) -> Any:
             return import_module(f"..{name}", __name__)
     raise SettingError(
         f"attach() needs a Trainer of transformers or Lightning, not a {type(trainer).__name__}; in any other loop, "
-        "call decoupled_diloco.join(model, optimizer)"
+        "call decoupled_diloco.join_epochs() or join()"
     )

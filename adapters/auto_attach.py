@@ -26,23 +26,22 @@ def install() -> None:
     register_post_import_hook(lambda module: wrap_function_wrapper(module, "Trainer.train", _train), _HUGGING_FACE)
     for name in _LIGHTNING:
         register_post_import_hook(lambda module: wrap_function_wrapper(module, "Trainer.fit", _fit), name)
-    for name, method in _BACKWARD_METHODS.items():
+    for name, method in BACKWARD_METHODS.items():
         register_post_import_hook(partial(wrap_function_wrapper, name=method, wrapper=_backward), name)
 
 
 _HUGGING_FACE = "transformers.trainer"
 _LIGHTNING = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
-_BACKWARD_METHODS = {
+BACKWARD_METHODS = {
     "accelerate.accelerator": "Accelerator.backward",
     "lightning.fabric.fabric": "Fabric.backward",
     "lightning_fabric.fabric": "Fabric.backward",
 }
 _SESSION_MODULE = f"{__name__.partition('.')[0]}.learner.session"
 _NOT_JOINED = (
-    "this script calls {}.backward() without having joined the run, so it would train alone. Unlike a Trainer, a loop "
-    "that uses Accelerate or Fabric must call decoupled_diloco.join() first: see the complete example in "
-    "examples/accelerate_loop.py, which docs/train/trainers.md explains. To train one stage of a command alone, start "
-    "that stage with `env -u DILOCO_BROKER`"
+    "this script calls {}.backward() without having joined the run, so it would train alone. Unlike a Trainer, "
+    + outcome.HOW_A_LOOP_JOINS
+    + ". To train one stage of a command alone, start that stage with `env -u DILOCO_BROKER`"
 )
 
 

@@ -107,6 +107,7 @@ class RateWatch:
     """
 
     def __init__(self, scheduler: Any, period: float, ramp: float) -> None:
+        self.scheduler = scheduler
         self._optimizer = scheduler.optimizer
         # Such a scheduler overwrites the script's rates after each step, even without a run.
         self._discards_changes = period == 1 and isinstance(scheduler, LambdaLR | OneCycleLR)
@@ -122,7 +123,8 @@ class RateWatch:
         """Whether the script has made a change since record() that outlasts the current step."""
         if self._discards_changes:
             return len(self._rates()) != len(self._recorded)
-        return self._rates() != self._recorded  # lists compare by identity first, so no tensor is read
+        # Lists compare by identity first, so usually no tensor is read. A loop may step its scheduler at any time.
+        return self._rates() not in (self._recorded, self.scheduler.get_last_lr())
 
     def undo_ramp(self) -> None:
         """Remove a late joiner's warm-up from the rates that the script has not set, since schedulers build on them."""

@@ -1,4 +1,4 @@
-"""Logic that the Hugging Face and Lightning callbacks share during one call to train() or fit()."""
+"""Logic that the adapters share during one call to train() or fit(), or one loop over epochs."""
 
 from __future__ import annotations
 
@@ -204,9 +204,17 @@ class Training:
     def keep_script_rates(self) -> None:
         """Stop following each schedule whose rates the script has changed itself, or they would be overwritten."""
         for watch in [each for each in self._schedules if each.has_changed]:
+            self.unfollow(watch.scheduler, _OWN_RATE)
+
+    def follows(self, scheduler: Any) -> bool:
+        return any(watch.scheduler is scheduler for watch in self._schedules)
+
+    def unfollow(self, scheduler: Any, why: str) -> None:
+        """Leave a scheduler's rates to the script from now on, with a warning."""
+        for watch in [each for each in self._schedules if each.scheduler is scheduler]:
             del self._schedules[watch]
             watch.undo_ramp()
-            self.warn("schedule_is_local", _OWN_RATE)
+        self.warn("schedule_is_local", why)
 
     @contextmanager
     def stepping_schedulers(self) -> Iterator[None]:
@@ -281,7 +289,11 @@ class Training:
                 self.warn("final_weights_restored", _RESTORED)
             self.session.finish()  # reloads the final model, including changes that the sample missed
         self.close()
-        if self.session.preempted:  # otherwise the script would treat the model as final and exit with 0
+        self.exit_if_preempted()
+
+    def exit_if_preempted(self) -> None:
+        """Raise SystemExit after a preemption, or the script would treat the model as final and exit with 0."""
+        if self.session.preempted:
             raise SystemExit(RunStopped.exit_code if self.session.adapter.run_stopped else 128 + signal.SIGTERM)
 
     def close(self, error: BaseException | None = None) -> None:
@@ -307,7 +319,7 @@ class Training:
 
 _FOR_TRAINERS = {
     "rows_miscounted": (
-        "the Trainer draws a very different number of rows per step than its batch size implies, so the run's length "
+        "the loader draws a very different number of rows per step than its batch size implies, so the run's length "
         "and its passes are wrong; give the run its length with --steps"
     ),
     "lr_not_scaled": (
@@ -318,10 +330,10 @@ _FOR_TRAINERS = {
         "this learner joined in mid-run, but its learning rate schedule counts its own steps, so it does not match "
         "those of the others; use a schedule that depends only on the step, and let the trainer step it"
     ),
-    "steps_skipped": "the Trainer skips many optimizer steps, and their work is not merged; try bf16 instead of fp16",
+    "steps_skipped": "the script skips many optimizer steps, and their work is not merged; try bf16 instead of fp16",
     "no_tokens": "several batches in a row had no tokens, so they were not merged; check the data and its masks",
 }
-"""Replacements for the warnings whose usual advice is to call the session, which a Trainer's user does not have."""
+"""Replacements for the warnings whose usual advice is to call the session, which these scripts do not do."""
 _LOCAL_SCHEDULE = (
     "{} follows this learner's own steps instead of the run, so learners that joined at different times use different "
     "learning rates; use a schedule that depends only on the step, and let the trainer step it"
@@ -334,10 +346,10 @@ _UNTRAINED = (
     "no optimizer holds {}, so the run treats them as frozen although they require gradients; add them to the "
     "optimizer before training, or set requires_grad=False"
 )
-_ONE_CALL = "a run covers one call to train() or fit(), so start a separate run for each stage or fold"
+_ONE_CALL = "a run covers one call to train() or fit(), or one loop, so start a separate run for each stage or fold"
 _RESUME_LOCAL = "if this learner has trained before, resume it from its own checkpoint"
 _RESUMED = (
-    "the trainer resumed at its step {} and keeps its optimizer state, but the schedule continues from the run's step "
+    "the script resumed at its step {} and keeps its optimizer state, but the schedule continues from the run's step "
     "{}, and the weights are the run's; only the first learner of a new run keeps a checkpoint's weights"
 )
 _RESTORED = (

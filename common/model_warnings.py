@@ -26,6 +26,7 @@ LEARNER_WARNINGS = {
     "rows_miscounted": "The length of an epoch is wrong",
     "schedule_is_local": "The scheduler does not follow the run",
     "slow_skipping": "Skipping batches takes much time",
+    "stale_model_copy": "A copy of the model starts untrained",
     "steps_skipped": "Many steps were skipped",
     "weights_replaced": "Loaded weights were discarded",
 }

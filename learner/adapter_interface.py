@@ -96,6 +96,15 @@ class AdapterInterface:
         """The number of tokens trained on since join()."""
         return self._exchange.counters.now.tokens
 
+    @property
+    def has_stepped(self) -> bool:
+        """Whether an optimizer has stepped since the last call to Session.step()."""
+        return self._checks.optimizers.has_stepped
+
+    def check_model_copies(self) -> None:
+        """In mid-run, warn if a copy of the model, such as an EMA, still has the weights from before join()."""
+        self._checks.check_model_copies()
+
     def declare_schedule(self, schedule: Callable[[float], float]) -> None:
         """Declare the learning rate by completed fraction, after a call to Session.learning_rate() that hid it."""
         self._job_check.schedule = schedule

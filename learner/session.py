@@ -234,6 +234,8 @@ def join(
     provenance = provenance_of(model, loaded.id)
     provenance = replace(provenance, start_fraction=float(job.start_fraction), start_delay=float(job.start_delay))
     row_limit = row_limit_of(job, model, split.size)
+    if not job.divide_accumulation:  # to the run, such a step is a single micro-batch
+        job = replace(job, accumulation=1)
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         target.address,
@@ -447,6 +449,7 @@ class Session:
         loaders.check_passes(loader, max_passes)
         if self.finished:
             return
+        self._checks.check_model_copies()
         if threading.current_thread() is threading.main_thread():
             self._sigterm.install(lambda: self._link.mailbox.preempt(self._link.now()), leave_on_sigterm=True)
         with ExitStack() as cleanup:

@@ -29,6 +29,8 @@ class Job:
             learners cannot divide the rows of a micro-batch. For a stream of ready-made batches, it may be in tokens.
         accumulation: The micro-batches in one optimizer step. The loop must take their actual number from
             Session.steps() or Session.accumulation_steps(), because learners divide them.
+        divide_accumulation: Whether a learner may get fewer micro-batches per step. join_epochs() passes False, so
+            that only their rows are divided.
         divide_rows: Whether a learner may get micro-batches with fewer rows than the loader's `batch_size`. Pass False
             if the loss compares the rows of a batch, as with in-batch negatives, or if the script needs their number.
         start: If the model was loaded from a checkpoint of this job: the `session.progress.state_dict()` that was saved
@@ -50,6 +52,7 @@ class Job:
     dataset_size: int | None = None
     batch_size: float | None = None
     accumulation: int = 1
+    divide_accumulation: bool = True
     divide_rows: bool = True
     start: Mapping[str, float] | float = 0.0
 

@@ -34,10 +34,11 @@ FEW_CYCLES = 5
 MOST_STEPS = 0.85
 """With this fraction of its script's steps, a learner hardly cuts the script's counters and schedule short."""
 
-LimitReason = Literal["rows", "batch_norm", "script", "batch_size", "option"]
+LimitReason = Literal["rows", "batch_norm", "accumulation", "script", "batch_size", "option"]
 LIMIT_REASONS: dict[LimitReason, str] = {
     "rows": "a batch has fewer rows than there are learners",
     "batch_norm": f"batch norm needs {MIN_BATCH_NORM_ROWS} rows per rank",
+    "accumulation": "the micro-batches are too small to divide (a loop over session.steps() would divide their number)",
     "script": "the script's loader or loss needs whole batches",
     "batch_size": "the Job has no batch_size",
     "option": "--divide steps keeps every batch whole",

@@ -49,10 +49,14 @@ UNFINISHED = Outcome(
     "after the last batch",
 )
 STOPPED_EARLY = Outcome(DilocoError.exit_code, "a callback stopped the Trainer before the run finished")
+HOW_A_LOOP_JOINS = (
+    "a training loop must join the run: replace `for epoch in range(N):` by `with decoupled_diloco.join_epochs(model, "
+    "optimizer, loader, scheduler, epochs=N) as loop:` and `for epoch in loop:` (see docs/train/training-loop.md)"
+)
 HOW_TO_JOIN = (
-    "a training loop must call decoupled_diloco.join(model, optimizer), with no address. A Hugging Face or Lightning "
-    "Trainer needs decoupled_diloco.attach(trainer) if the script imports join or attach, if the command replaces "
-    "PYTHONPATH, or if the Trainer has its own loop"
+    f"{HOW_A_LOOP_JOINS}, and name no address. A Hugging Face or Lightning Trainer needs "
+    "decoupled_diloco.attach(trainer) if the script imports join or attach, if the command replaces PYTHONPATH, or if "
+    "the Trainer has its own loop"
 )
 NEVER_JOINED = Outcome(2, f"the command exited without joining; {HOW_TO_JOIN}")
 

@@ -89,7 +89,7 @@ class JobCheck:
         )
         is_rate_constant = self.schedule is not None and self.schedule(0.5) == self.schedule(0.99)
         if is_rate_constant:
-            risk = "its learning rate is constant, so no later decay makes up for them"
+            risk = "its learning rate is constant or set by the script, so no later decay makes up for them"
         elif divisor > 2:
             risk = "that is less than half of them"
         elif job.steps <= SHORT_JOB_STEPS:

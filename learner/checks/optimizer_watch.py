@@ -45,6 +45,10 @@ class OptimizerWatch:
         """The live optimizers: those passed to join(), and those created later for the same tensors."""
         return [optimizer for ref in self._ours.values() if (optimizer := ref()) is not None]
 
+    @property
+    def has_stepped(self) -> bool:
+        return self._stepped
+
     def take_stepped(self) -> bool:
         """Return whether any of the optimizers has stepped since the previous call."""
         stepped, self._stepped = self._stepped, False

@@ -78,6 +78,7 @@ class StepChecks:
         self._learner = learner
         self._trained = trained
         self._adoption = adoption
+        self._in_mid_run = in_mid_run
         self._in_mesh = in_mesh()
         self._model = ModelCheck(local_model.model, entries)
         self._static = StaticTensorWatch(local_model)
@@ -133,6 +134,11 @@ class StepChecks:
             self.warnings.warn("buffer_changed", _BUFFER_CHANGED.format(first_names(buffers)))
         if frozen := [entry.name for entry in changed if entry.kind != "buffer"]:
             self.warnings.warn("frozen_changed", _FROZEN_CHANGED.format(first_names(frozen)))
+
+    def check_model_copies(self) -> None:
+        """Warn if this learner has joined in mid-run, and a copy of its model was left behind. Call it before steps."""
+        if self._in_mid_run and self._adoption is not None and self._adoption.has_stale_copy():
+            self._warn("stale_model_copy", _STALE_COPY)
 
     def _check_copies(self) -> None:
         for optimizer in self.optimizers.all:
@@ -198,6 +204,11 @@ _OVER = "the run has finished, so each further step is undone; exit the loop whe
 _COPY = (
     "the optimizer keeps a copy of the weights in its state {!r}, which merges do not update, so it may pull this "
     "learner back to its own weights; use an optimizer without such a copy, such as AdamW"
+)
+_STALE_COPY = (
+    "this learner joined in mid-run, but a copy of its model still has the weights from before it joined. If that is "
+    "an average (EMA), it starts from untrained weights, and may stay far worse than the model; make the copy after "
+    "joining. A frozen teacher or reference model needs no change"
 )
 _LOCAL_RATE = (
     "the learning rate is decaying, but does not follow the run's progress: a schedule that counts this learner's own "

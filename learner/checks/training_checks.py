@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import zlib
 from collections import deque
@@ -125,6 +126,15 @@ class AdoptionCheck:
 
     def adopted(self) -> None:
         self._after = self._sample()
+
+    def has_stale_copy(self) -> bool:
+        """Return whether the adoption changed the tensor, while another parameter of the process has its old values."""
+        if self._after is None or torch.equal(self._before, self._after):
+            return False
+        # isinstance() would read `__class__`, which makes lazy proxies load or warn.
+        parameters = (found for found in gc.get_objects() if type(found) is torch.nn.Parameter)
+        alike = (other for other in parameters if other.shape == self._tensor.shape and not other.is_meta)
+        return any(torch.equal(sample_of(other.detach()).float().cpu(), self._before) for other in alike)
 
     def stepped(self) -> bool | None:
         """Check whether the weights loaded from the run have survived. Call it after each optimizer step.

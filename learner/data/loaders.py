@@ -113,6 +113,18 @@ def unwrap(loader: Any) -> Any:
     return getattr(loader, "base_dataloader", loader)
 
 
+def copy_loader(loader: T) -> T:
+    """Return a copy of a loader that reads the same dataset, and keeps doing so when the original is divided."""
+    copied = object.__new__(type(loader))  # copy() would not preserve the class of Accelerate's loaders
+    vars(copied).update(vars(loader))
+    for name in ("base_dataloader", "_dataloader", "batch_sampler"):
+        if hasattr(inner := vars(loader).get(name), "__dict__"):
+            vars(copied)[name] = copy_loader(inner)
+    if "_iterator" in vars(copied):  # persistent workers cannot serve two loaders
+        vars(copied)["_iterator"] = None
+    return copied
+
+
 def is_dispatched(loader: Any) -> bool:
     """Whether the loader is Accelerate's, and the first rank reads the batches of all."""
     return type(loader).__name__ == "DataLoaderDispatcher"

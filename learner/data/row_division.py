@@ -53,9 +53,11 @@ def row_limit_of(job: Job, model: nn.Module, ranks: int) -> RowLimit:
     # A pretrained model is loaded in evaluation mode, which says nothing about how it is going to be trained.
     is_training = any(module.training for module in model.modules() if list(module.parameters(recurse=False)))
     are_norms_frozen = is_training and not any(layer.training for layer in norms)
-    if norms and not are_norms_frozen:
-        return RowLimit(fraction=min(1.0, MIN_BATCH_NORM_ROWS / rows), reason="batch_norm")
-    return RowLimit(fraction=1 / rows, reason="rows")
+    needs_statistics = bool(norms) and not are_norms_frozen
+    fraction = min(1.0, (MIN_BATCH_NORM_ROWS if needs_statistics else 1) / rows)
+    if job.accumulation > 1 and not job.divide_accumulation:
+        return RowLimit(fraction=fraction, reason="accumulation")
+    return RowLimit(fraction=fraction, reason="batch_norm" if needs_statistics else "rows")
 
 
 class _Batch(NamedTuple):

@@ -1,0 +1,484 @@
+"""join_epochs(), with which a script joins a run and keeps its loops over epochs and batches.
+
+The script's loader is the only place where the run regains control. Each time the script asks it for a batch, the loop
+reports the optimizer step that has happened since, and decides whether to end the pass:
+
+    for epoch in loop:          the run's epoch; no number is skipped while the run goes on
+        for batch in loader:    local weights, and this learner's rows until the run has completed the epoch
+            ...
+        validate(model)         global weights; in the last epoch, the final ones
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from numbers import Integral
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from typing_extensions import Self
+from wrapt import FunctionWrapper
+
+from ..common.data.job import Job
+from ..common.errors import SettingError
+from ..common.log import get_logger
+from ..common.process import outcome
+from ..learner.arguments import check_options, names_a_run, overridden
+from ..learner.data import loaders
+from ..learner.model.optimizer_groups import Optimizers, as_list
+from ..learner.model.tensors import own_part
+from ..learner.model.training_state import unwrapped
+from ..learner.session import Session, join
+from .auto_attach import BACKWARD_METHODS
+from .batches import count_tokens
+from .loop_rates import LoopRates
+from .training import Training, job_of
+
+log = get_logger("learner")
+
+CHECKED_STEPS = 8
+"""One of this many first steps must have the declared accumulation. Others may differ, as after a skipped step."""
+
+
+@outcome.records_errors
+def join_epochs(
+    model: nn.Module,
+    optimizer: Optimizers,
+    loader: Any,
+    scheduler: Any = None,
+    *,
+    epochs: int | range,
+    accumulation: int | None = None,
+    max_steps: int | None = None,
+    **options: Any,
+) -> EpochLoop:
+    """Join a run from a script that loops over epochs and a DataLoader (see docs/train/training-loop.md).
+
+    Use the result as a context manager, and iterate over it in place of `range(epochs)`. In each epoch, `loader` then
+    yields this learner's share of the rows, usually in smaller batches, and each optimizer step is reported to the run.
+    Between its passes, the model holds the global weights. After the last one, it holds the run's final weights.
+
+    If no broker is named, the loop only counts the epochs, and the script trains exactly as it would without it. Under
+    `torchrun`, call this function in every process.
+
+    Args:
+        model: The module to train, with any checkpoint already loaded.
+        optimizer: The optimizer, or a sequence of optimizers.
+        loader: The training loader of a map-style dataset: the object that the script iterates over, so for Accelerate
+            and Fabric, the prepared one.
+        scheduler: The learning rate scheduler, or a sequence of them. The script still steps it, per epoch or batch.
+        epochs: The number of epochs, or the script's own `range` of them. A range that starts above 1, or at 1 with a
+            restored optimizer, continues from a checkpoint that has completed the earlier epochs.
+        accumulation: The batches in one optimizer step. Defaults to that of the script's Accelerator, or else to 1.
+        max_steps: The script's limit on its optimizer steps, if that ends training before the last epoch does.
+        **options: Keyword arguments for join(), such as `data` or `tensors`. `job` may be a dict of the fields in which
+            it differs from what the arguments imply, such as `{"divide_rows": False}`.
+
+    Returns:
+        The loop. It yields the number of each epoch, beginning with the one that the run is in.
+
+    Raises:
+        SettingError: An argument is invalid. The loader also raises it if the script's steps do not match these
+            arguments.
+        DilocoError: Any of the errors of join(). The loader raises those of Session.step().
+        SystemExit: Raised by the loader after SIGTERM (code 143), or if the run was stopped (code 9). The unmerged work
+            has been uploaded by then.
+
+    Examples:
+        ```python
+        with decoupled_diloco.join_epochs(model, optimizer, train_loader, scheduler, epochs=10) as loop:
+            for epoch in loop:
+                train(model, train_loader, optimizer)
+                validate(model, val_loader)
+                scheduler.step()
+        if loop.is_main_learner:
+            torch.save(model.state_dict(), "model.pt")
+        ```
+    """
+    check_options(join, options)
+    numbers = range(epochs) if isinstance(epochs, Integral) else epochs
+    if not (isinstance(numbers, range) and numbers.step == 1 and numbers.start >= 0):
+        raise SettingError(f"epochs must be a whole number or a range of consecutive ones, not {epochs!r}")
+    if not names_a_run(options.get("address")):
+        log.info("training_alone", message="no broker is named, so this script trains without a run")
+        return EpochLoop(numbers)
+    if not loaders.is_table(loader):
+        raise SettingError(_NOT_A_LOADER.format(type(loader).__name__))
+    if not (numbers and len(loader)):
+        raise SettingError(f"there is nothing to train on: {len(numbers)} epochs of {len(loader)} batches")
+
+    optimizers = [unwrapped(each) for each in as_list(optimizer)]
+    is_restored = any(getattr(each, "state", None) for each in optimizers)
+    counts_from_one = numbers.start == 1 and not is_restored
+    all_numbers = numbers if counts_from_one else range(numbers.stop)
+    if accumulation is None:
+        accumulation = getattr(getattr(loader, "gradient_state", None), "num_steps", 1)
+    job = _job_of_loop(loader, len(all_numbers), accumulation, max_steps)
+    defaults = {
+        "job": job,
+        "address": None,
+        "stop_run": False,
+        "share_rows": True,
+        "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
+    }
+    resumed_epochs = numbers.start - all_numbers.start
+    training = Training(
+        model,
+        optimizer,
+        resumed_epochs * job.steps_per_epoch,
+        0.0,
+        overridden(defaults, options),
+        can_share=loaders.can_share_rows(loader),
+    )
+    try:
+        return _RunLoop(
+            training, model, optimizers, loader, scheduler, job=job, numbers=all_numbers, resumed_epochs=resumed_epochs
+        )
+    except BaseException as error:
+        training.close(error)
+        raise
+
+
+def _job_of_loop(loader: Any, epochs: int, accumulation: int, max_steps: int | None) -> Job:
+    fixed = Job(accumulation=accumulation)  # checks the value
+    steps_per_epoch = math.ceil(len(loader) / fixed.accumulation)
+    ends_early = max_steps is not None and 0 < max_steps < epochs * steps_per_epoch
+    job = job_of(
+        steps=max_steps if ends_early else None,
+        epochs=None if ends_early else epochs,
+        steps_per_epoch=steps_per_epoch,
+        rows=len(loader.dataset),
+        batch_size=1,
+    )
+    divide_rows = loaders.can_divide_rows(loader)
+    return replace(job, accumulation=accumulation, divide_accumulation=False, divide_rows=divide_rows)
+
+
+class EpochLoop:
+    """A script's loop over epochs, created by join_epochs(). Iterate over it once, inside its `with` block.
+
+    After a `break`, the end of the block waits for the run's final weights. The other learners keep training.
+
+    Attributes:
+        session: The learner's session, or None if the script trains alone.
+    """
+
+    def __init__(self, numbers: range) -> None:
+        self._numbers = numbers
+        self.session: Session | None = None
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._numbers)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        """Do nothing, because there is no run to leave."""
+
+    @property
+    def is_main_learner(self) -> bool:
+        """Whether this is the one learner that should write shared files. See Session.is_main_learner."""
+        return self.session is None or self.session.is_main_learner
+
+    def report_loss(self, loss: float | Tensor) -> None:
+        """Report the current batch's loss, as a float or a one-element tensor, without any gradient scaler's factor.
+
+        This is optional. It lets the run show the loss, and notice divergence early. The `backward()` of Accelerate and
+        Fabric reports the loss by itself.
+        """
+
+    def log(self, metrics: Mapping[str, float | Tensor] | None = None, /, **values: float | Tensor) -> None:
+        """Report metrics to the run, as in `loop.log(eval_loss=...)`. See Session.log()."""
+        if self.session is not None:
+            self.session.log(metrics, **values)
+
+
+class _RunLoop(EpochLoop):
+    """The loop of a script that has joined a run.
+
+    Args:
+        training: The session. Its `cleanup` undoes all changes to the script's objects.
+        model: As for join_epochs(), like `loader` and `scheduler`.
+        optimizers: The script's optimizers, without wrappers.
+        job: What the script would do alone.
+        numbers: The numbers of all epochs of the job.
+        resumed_epochs: How many of them the script's own checkpoint has completed.
+    """
+
+    session: Session
+
+    def __init__(
+        self,
+        training: Training,
+        model: nn.Module,
+        optimizers: Sequence[Any],
+        loader: Any,
+        scheduler: Any,
+        *,
+        job: Job,
+        numbers: range,
+        resumed_epochs: int,
+    ) -> None:
+        super().__init__(numbers[: math.ceil(job.total_steps / job.steps_per_epoch)])
+        self.session = training.session
+        self._training = training
+        self._rates = LoopRates(training, optimizers, scheduler)
+        self._resumed_epochs = resumed_epochs
+        self._steps_per_epoch = job.steps_per_epoch
+        self._accumulation = min(job.accumulation, len(loader))
+        self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        self._index: int | None = None
+        """The current epoch, counting from 0, or None before the loop."""
+        self._versions = self.session.adapter.versions
+        """The versions of the global weights that the script has seen last."""
+        self._checksums = self._checksum_weights()
+        """Those of the weights that the script was last given between passes."""
+        self._may_train = False
+        """Whether the current epoch has not had an optimizer step yet, so that the next pass may be its training."""
+        self._pass: object | None = None
+        """Identifies the pass that is in progress. The model holds the local weights only during one."""
+        self._batches: deque[Any] = deque(maxlen=self._accumulation)
+        self._batch_count = 0
+        """The batches since the last optimizer step. `_batches` holds the newest, and `_tokens` counts their tokens."""
+        self._tokens = 0
+        self._loss: float | Tensor | None = None
+        self._has_seen_whole_step = False
+
+        self._swap = training.cleanup.enter_context(ExitStack())
+        self._whole_loader = loaders.copy_loader(loader)
+        training.compare_rows(loader)
+        loaders.reseed_workers(loader, self.session.data_seed)
+        if not training.divide(loader, accumulation=job.accumulation):
+            loaders.reseed_order(loader, self.session.data_seed)
+        _replace_iteration(loader, self._read, training.cleanup)
+        for optimizer in optimizers:
+            training.cleanup.callback(optimizer.register_step_pre_hook(self._check_step_is_in_pass).remove)
+        _watch_backward(self.report_loss, training.cleanup)
+
+    def report_loss(self, loss: float | Tensor) -> None:
+        self._loss = loss.detach() if isinstance(loss, Tensor) else loss
+
+    # --- epochs ------------------------------------------------------------------------------------------------------
+    def __iter__(self) -> Iterator[int]:
+        if self._index is not None:
+            _fail("a run covers one loop over epochs; start a separate run for each stage or fold")
+        if self._have_weights_changed():
+            _fail(_LOADED_AFTER_JOIN)
+        last = len(self._numbers) - 1
+        self._index = min(self._training.script_step // self._steps_per_epoch, last)
+        self.session.adapter.check_model_copies()
+        missed_epochs = self._index - self._resumed_epochs
+        self._rates.begin(self._numbers[self._index], missed_epochs, is_restored=self._resumed_epochs > 0)
+        while True:
+            self._may_train = True
+            yield self._numbers[self._index]
+            self._may_train = False
+            self._end_pass()  # the script may still hold its iterator
+            self._training.exit_if_preempted()
+            if self._index == last:
+                break
+            # The last epoch always runs, because scripts save their model in it.
+            self._index = last if self.session.finished else self._index + 1
+        self._finish()
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        try:
+            if error is None:
+                self._finish()
+        except BaseException as failure:
+            error = failure
+            raise
+        finally:
+            self._pass = None
+            self._training.close(error)
+
+    def _finish(self) -> None:
+        """Wait for the final weights, unless the model has them, and restore the script's loader and optimizers."""
+        self._end_pass()
+        if self._training.active:
+            self._load_local_weights()
+            self._training.finish(stopped_early=False)
+        self._training.cleanup.close()
+        self._training.exit_if_preempted()
+
+    def _is_epoch_over(self, *, ahead: int = 0) -> bool:
+        """Whether the run will have completed this epoch after `ahead` more steps. The last one ends with the run."""
+        assert self._index is not None  # noqa: S101
+        if self._index == len(self._numbers) - 1:
+            return False
+        epochs_past_end = (self._training.script_step + ahead) // self._steps_per_epoch - self._index - 1
+        # Validating the same weights again would look like a plateau. But waiting for a merge must not leave the
+        # epoch's number, on which a schedule may depend, ever further behind the run.
+        has_new_weights = self.session.adapter.versions != self._versions
+        return epochs_past_end >= (0 if has_new_weights else 1)
+
+    # --- passes over the loader --------------------------------------------------------------------------------------
+    def _read(self, read_share: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Yield the batches of one pass of the script's loader. `read_share()` reads up to an epoch of leased rows."""
+        is_evaluation = not (self._may_train and torch.is_grad_enabled())
+        if is_evaluation:
+            yield from self._whole_loader
+            return
+        self._load_local_weights()
+        self._pass = this_pass = object()
+        self._begin_step()
+        try:
+            yield from self._train(read_share)
+        except GeneratorExit:  # a peek, a `break`, or an exception, which must not wait for the run
+            if self._pass is this_pass:
+                self._end_pass()
+            raise
+        is_last_training = self._index == len(self._numbers) - 1 and not self._may_train
+        if is_last_training:
+            self._training.finish(stopped_early=False)
+        self._training.exit_if_preempted()
+        self._end_pass()
+
+    def _train(self, read_share: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Yield batches until an optimizer step ends the epoch. There is always one, since scripts divide by them."""
+        while True:
+            has_stepped = False
+            for batch in read_share():
+                self._batches.append(batch)
+                self._batch_count += 1
+                self._tokens += count_tokens(batch)
+                yield batch
+                if self._report_step():
+                    has_stepped = True
+                    if not self._training.active or self._is_epoch_over():
+                        return
+            if not has_stepped:  # the script has evaluated on its loader
+                if not self.session.local_steps and self._have_weights_changed():
+                    _fail(_NO_STEPS)
+                return
+            # This learner has read a whole epoch by itself. The run's estimate of that may be short by a step.
+            if not self._batch_count and self._is_epoch_over(ahead=1):
+                return
+
+    def _end_pass(self) -> None:
+        """If a pass is in progress, report its last step, and load the global weights."""
+        if self._pass is None:
+            return
+        self._pass = None
+        own_steps = self._training.script_steps - self._resumed_epochs * self._steps_per_epoch
+        has_broken_at_step_limit = self._report_step() and self.session.local_steps == own_steps
+        if has_broken_at_step_limit:
+            self._training.finish(stopped_early=False)
+        if self.session.finished:
+            self.session.finish()  # undoes any step after the run's end
+        elif self._training.active:
+            self._swap.enter_context(self.session.global_weights())
+        if not self._may_train:
+            self._versions = self.session.adapter.versions
+        self._checksums = self._checksum_weights()
+
+    def _load_local_weights(self) -> None:
+        if self._pass is None and self._have_weights_changed():
+            self._training.warn("weights_replaced", _WRITE_DISCARDED)
+        self._swap.close()
+
+    def _have_weights_changed(self) -> bool:
+        return not torch.equal(self._checksum_weights(), self._checksums)
+
+    def _checksum_weights(self) -> Tensor:
+        """Return the bits of each parameter's sum. Unlike version counters, they ignore a write that was undone."""
+        sums = [own_part(parameter.detach()).sum(dtype=torch.float32) for parameter in self._parameters]
+        return torch.stack([value.to(sums[0].device) for value in sums]).cpu().view(torch.int32)
+
+    # --- steps -------------------------------------------------------------------------------------------------------
+    def _begin_step(self) -> None:
+        self._batches.clear()
+        self._batch_count = 0
+        self._tokens = 0
+        self._loss = None
+        self._rates.begin_step()
+
+    def _report_step(self) -> bool:
+        """If the optimizer has stepped on the current batches, report that to the run, and return True."""
+        is_whole = self._batch_count == self._accumulation
+        if self.session.finished:  # the step is going to be undone
+            self._may_train &= not is_whole
+            return is_whole
+        if not (self._batch_count and self.session.adapter.has_stepped):
+            return False
+        self._may_train = False
+        self._has_seen_whole_step |= is_whole
+        if not self._has_seen_whole_step and self.session.local_steps + 1 >= CHECKED_STEPS:
+            _fail(_OTHER_ACCUMULATION.format(actual=self._batch_count, declared=self._accumulation))
+        if is_whole:
+            self._rates.end_whole_step()
+        skipped = [None] * (self._batch_count - len(self._batches))  # by a gradient scaler; their rows are used up too
+        self._training.count_batches([*skipped, *self._batches])
+        self._training.step(self._tokens, self._loss)
+        self._begin_step()
+        return True
+
+    def _check_step_is_in_pass(self, *_: object) -> None:
+        if self._pass is None:
+            _fail(_STEP_OUTSIDE)
+
+
+@outcome.records_errors
+def _fail(message: str) -> None:
+    raise SettingError(message)
+
+
+def _replace_iteration(loader: Any, read: Callable[..., Iterator[Any]], cleanup: ExitStack) -> None:
+    """Until `cleanup` closes, make `iter(loader)` return `read(original)`. Python looks it up only in the class."""
+    kind = type(loader)
+    members = {"__iter__": lambda self: read(lambda: kind.__iter__(self)), "__module__": kind.__module__}
+    set_class = vars(object)["__class__"].__set__  # Accelerate's loaders hide this attribute behind a property
+    set_class(loader, type(kind)(kind.__name__, (kind,), members))
+    cleanup.callback(set_class, loader, kind)
+
+
+def _watch_backward(report_loss: Callable[[Tensor], None], cleanup: ExitStack) -> None:
+    """Until `cleanup` closes, report the loss that the script passes to the `backward()` of Accelerate or Fabric."""
+
+    def backward(original: Callable[..., Any], _owner: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        loss = args[0] if args else kwargs.get("loss", kwargs.get("tensor"))
+        if isinstance(loss, Tensor) and loss.numel() == 1:
+            report_loss(loss)
+        return original(*args, **kwargs)
+
+    for module, method in BACKWARD_METHODS.items():
+        if module in sys.modules:
+            owner = getattr(sys.modules[module], method.partition(".")[0])
+            original = vars(owner)["backward"]
+            cleanup.callback(setattr, owner, "backward", original)
+            owner.backward = FunctionWrapper(original, backward)
+
+
+_NOT_A_LOADER = (
+    "join_epochs() needs the DataLoader of a map-style dataset as its third argument, not a {} of something else; read "
+    "a stream or your own batches through session.steps() (see docs/train/step-loop.md)"
+)
+_LOADED_AFTER_JOIN = (
+    "the weights changed between join_epochs() and the first epoch, but the run has already taken them; load a "
+    "checkpoint, or initialize the model, before join_epochs()"
+)
+_WRITE_DISCARDED = (
+    "the script changed the weights between epochs, but the run continues from its own, so that change is discarded; "
+    "load a best checkpoint after the `with` block, and make any other change during an epoch's training"
+)
+_OTHER_ACCUMULATION = (
+    "the script takes an optimizer step every {actual} batches, but join_epochs() has accumulation={declared}, so the "
+    "run has the wrong number of steps; pass the script's own accumulation, and start a new run"
+)
+_STEP_OUTSIDE = (
+    "the optimizer stepped outside the epoch's pass over the loader that join_epochs() was given, so the run would "
+    "lose that step. Train on that same object, once per epoch, with gradients enabled, and step before asking for the "
+    "next batch. If a wrapper reads ahead, pass the wrapper. For any other loop, see docs/train/step-loop.md"
+)
+_NO_STEPS = (
+    "the weights changed during a whole pass over the loader, but no torch optimizer stepped, so the run cannot tell "
+    "where a step ends; call session.step() yourself (see docs/train/step-loop.md)"
+)
