@@ -459,7 +459,7 @@ def _watch_backward(report_loss: Callable[[Tensor], None], cleanup: ExitStack) -
 
 _NOT_A_LOADER = (
     "join_epochs() needs the DataLoader of a map-style dataset as its third argument, not a {} of something else; read "
-    "a stream or your own batches through session.steps() (see docs/train/step-loop.md)"
+    "a stream or your own batches through session.steps() (see docs/train/training-loop.md#loop-over-steps)"
 )
 _LOADED_AFTER_JOIN = (
     "the weights changed between join_epochs() and the first epoch, but the run has already taken them; load a "
@@ -476,9 +476,10 @@ _OTHER_ACCUMULATION = (
 _STEP_OUTSIDE = (
     "the optimizer stepped outside the epoch's pass over the loader that join_epochs() was given, so the run would "
     "lose that step. Train on that same object, once per epoch, with gradients enabled, and step before asking for the "
-    "next batch. If a wrapper reads ahead, pass the wrapper. For any other loop, see docs/train/step-loop.md"
+    "next batch. If a wrapper reads ahead, pass the wrapper. For any other loop, see "
+    "docs/train/training-loop.md#loop-over-steps"
 )
 _NO_STEPS = (
     "the weights changed during a whole pass over the loader, but no torch optimizer stepped, so the run cannot tell "
-    "where a step ends; call session.step() yourself (see docs/train/step-loop.md)"
+    "where a step ends; call session.step() yourself (see docs/train/training-loop.md#loop-over-steps)"
 )

@@ -174,10 +174,10 @@ def test_both_callbacks_share_the_rows_and_scale_the_rate(tmp_path: Path, ranks:
 
 
 def test_the_example_of_shared_epochs(tmp_path: Path) -> None:
-    with start(tmp_path, "--", sys.executable, str(Path(__file__).parents[2] / "examples/accumulation.py")) as up:
+    with start(tmp_path, "--", sys.executable, str(Path(__file__).parents[2] / "examples/epochs.py")) as up:
         assert up.wait(3 * START_SECONDS) == 0, up.output
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
-    assert summary["passes_total"] == 50 <= summary["passes"] < 75, "unshared epochs would make 100 passes"
+    assert summary["passes_total"] == 20 <= summary["passes"] < 30, "unshared epochs would make 40 passes"
 
 
 OWN_SAMPLER = """

@@ -18,7 +18,7 @@ PAGE = (Path(__file__).parents[2] / "docs" / "train" / "training-loop.md").read_
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCRIPTS = set(re.findall(r"examples/(\w+)\.py", PAGE))
 VARIANTS = {"variants --scheduler", "variants --f16", "variants --two-optimizers"}
-NEED_THEIR_OWN_RUN = {"quickstart", "epochs", "resume"}
+NEED_THEIR_OWN_RUN = {"quickstart", "accelerate_loop", "resume"}
 
 
 def execute(name: str, run: SyncerRun, into: dict[str, dict[str, Any]]) -> None:
@@ -29,6 +29,8 @@ def execute(name: str, run: SyncerRun, into: dict[str, dict[str, Any]]) -> None:
     source = script.read_text("utf-8").replace("parse_args()", f"parse_args({options})")  # threads share sys.argv
     try:
         exec(compile(source, script, "exec"), variables)  # noqa: S102 runpy is not thread-safe
+        if "loop" in variables:
+            variables["session"] = variables["loop"].session
         into[name] = variables
     except BaseException as failure:  # noqa: BLE001 raised at the end of the run
         run.failure.append(failure)
@@ -38,6 +40,7 @@ def learners(place: Path, monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[
     """The variables of these scripts after a run that waits for all of them."""
     monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
     monkeypatch.syspath_prepend(EXAMPLES)
+    monkeypatch.chdir(place)
     found: dict[str, dict[str, Any]] = {}
     settings: dict[str, Any] = {"steps": 24, "sync_every": 12, "fragments": 0, "grace_seconds": 10}
     with logged(place) as events, syncer_run(place, quorum=len(names), **settings) as run:
