@@ -293,6 +293,8 @@ class _RunLoop(EpochLoop):
         try:
             if error is None:
                 self._finish()
+            elif isinstance(error, StopIteration):
+                _fail(_COUNTED_BATCHES)
         except BaseException as failure:
             error = failure
             raise
@@ -478,6 +480,10 @@ _STEP_OUTSIDE = (
     "lose that step. Train on that same object, once per epoch, with gradients enabled, and step before asking for the "
     "next batch. If a wrapper reads ahead, pass the wrapper. For any other loop, see "
     "docs/train/training-loop.md#loop-over-steps"
+)
+_COUNTED_BATCHES = (
+    "the script called next() after the end of an epoch. In a run, an epoch has only about len(loader) batches, so "
+    "read them with `for batch in loader`"
 )
 _NO_STEPS = (
     "the weights changed during a whole pass over the loader, but no torch optimizer stepped, so the run cannot tell "

@@ -1,0 +1,106 @@
+"""A script that keeps its loop over epochs, on real processes. The script records its own rows and rates."""
+
+from __future__ import annotations
+
+import json
+import sys
+from itertools import groupby
+from pathlib import Path
+from statistics import mode
+from typing import Any
+
+import epochs_script
+import pytest
+from decoupled_diloco.common.run.folder import RunFolder
+from epochs_script import ACCUMULATION, BATCH, EPOCHS, ROWS, records, visits
+from run import START_SECONDS, Process
+from transport import free_port
+from waiting import wait_for
+
+pytestmark = pytest.mark.timeout(900)
+
+RUN_SECONDS = 4 * START_SECONDS
+
+
+def command(*arguments: str, ranks: int = 1) -> list[str]:
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
+    return ["--", sys.executable, *(torchrun if ranks > 1 else ()), epochs_script.__file__, *arguments]
+
+
+def start(place: Path, *arguments: str, port: int = 0) -> Process:
+    options = ["--run=it", "--learners=2", "--device=cpu", "--no-dashboard", f"--broker-port={port or free_port()}"]
+    return Process(place, "up", *options, *arguments)
+
+
+def check_job(place: Path, *, finishers: int) -> list[list[dict[str, Any]]]:
+    """Check the rows, the epochs, the decay and the final weights. Return the micro-batches of each process."""
+    counts = visits(place)
+    assert len(counts) == ROWS
+    assert sum(abs(count - EPOCHS) for count in counts.values()) <= 0.02 * EPOCHS * ROWS
+    logs = records(place)
+    for log in logs:
+        epochs = [epoch for epoch, _ in groupby(batch["epoch"] for batch in log)]
+        assert epochs == list(range(epochs[0], epochs[-1] + 1))
+    finished = [log for log in logs if log[-1]["epoch"] == EPOCHS - 1]
+    assert len(finished) == finishers
+    for log in finished:
+        assert log[-1]["lr"] < 0.03 * 0.1
+        first_of_last_epoch = next(batch for batch in log if batch["epoch"] == EPOCHS - 1)
+        assert first_of_last_epoch["lr"] == pytest.approx(0.1 / EPOCHS, abs=0.005)
+    finals = [json.loads(file.read_text()) for file in place.glob("final-*")]
+    assert finals == [finals[0]] * finishers, "the last validation sees the same final weights everywhere"
+    return logs
+
+
+@pytest.mark.parametrize(
+    ("arguments", "ranks"),
+    [
+        pytest.param("torch workers", 1, marks=pytest.mark.slow),
+        pytest.param("torch", 2, marks=pytest.mark.slow),
+        pytest.param("accelerate", 1, marks=[pytest.mark.extras, pytest.mark.smoke]),
+        pytest.param("accelerate", 2, marks=pytest.mark.extras),
+        pytest.param("fabric", 1, marks=pytest.mark.extras),
+    ],
+)
+def test_two_learners_keep_the_accumulation_and_divide_the_rows(tmp_path: Path, arguments: str, ranks: int) -> None:
+    with start(tmp_path, *command(*arguments.split(), ranks=ranks)) as up:
+        assert up.wait(RUN_SECONDS) == 0, up.output
+    for log in check_job(tmp_path, finishers=2 * ranks):
+        assert mode(len(batch["rows"]) for batch in log) == BATCH // 2
+        assert len(log) % ACCUMULATION == 0
+        assert len(log) == pytest.approx(EPOCHS * ROWS / BATCH / ranks, rel=0.1)
+    has_loss = RunFolder(tmp_path / "runs/it").summary().get("training_loss") is not None
+    assert has_loss == (not arguments.startswith("torch"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("trait", ["killed", "slow"])
+def test_the_job_survives_a_killed_or_slow_learner(tmp_path: Path, trait: str) -> None:
+    with start(tmp_path, *command("torch", trait)) as up:
+        assert up.wait(RUN_SECONDS) == 0, up.output
+    assert len(check_job(tmp_path, finishers=2)) == (3 if trait == "killed" else 2)
+
+
+@pytest.mark.slow
+def test_a_third_learner_joins_halfway(tmp_path: Path) -> None:
+    port = free_port()
+    with (
+        start(tmp_path, *command("torch"), port=port) as up,
+        Process(tmp_path, "learner", f"--broker=tcp://127.0.0.1:{port}", *command("torch", "late")) as late,
+    ):
+        assert up.wait(RUN_SECONDS) == 0, up.output
+        assert late.wait() == 0, late.output
+    assert max(log[0]["epoch"] for log in check_job(tmp_path, finishers=3)) >= EPOCHS // 2 - 1
+    assert "joined_in_mid_run" in late.output
+
+
+@pytest.mark.slow
+def test_an_interrupted_script_saves_no_model_and_resumes_in_its_epoch(tmp_path: Path) -> None:
+    with start(tmp_path, *command("torch")) as up:
+        wait_for(lambda: visits(tmp_path).total() > 1.4 * ROWS, "the second epoch is under way", RUN_SECONDS)
+        assert up.interrupt(60) == 130
+    assert not list(tmp_path.glob("final-*"))
+    assert "work_discarded" not in up.output
+    with Process(tmp_path, "up", "--resume", "it") as resumed:
+        assert resumed.wait(RUN_SECONDS) == 0, resumed.output
+    assert sorted(log[0]["epoch"] for log in check_job(tmp_path, finishers=2)) == [0, 0, 1, 1]
