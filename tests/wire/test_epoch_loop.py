@@ -13,6 +13,7 @@ import decoupled_diloco
 import pytest
 import torch
 from decoupled_diloco import EpochLoop, SettingError
+from decoupled_diloco.syncer.protocol import start_gate
 from decoupled_diloco.syncer.storage.model_file import save_model
 from learner_thread import shorten_intervals
 from logged import Events, logged
@@ -78,6 +79,7 @@ def events(tmp_path: Path) -> Iterator[Events]:
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, events: Events) -> Iterator[SyncerRun]:
     shorten_intervals(monkeypatch)
+    monkeypatch.setattr(start_gate, "GATHER_SECONDS", 0.0)
     with syncer_run(tmp_path, open_length=True, fragments=1, overlap=1) as started:
         yield started
 
