@@ -14,10 +14,11 @@ from __future__ import annotations
 import math
 import sys
 import threading
+import types
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
-from dataclasses import replace
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import dataclass, replace
 from numbers import Integral
 from typing import Any
 
@@ -35,7 +36,7 @@ from ..learner.data import loaders
 from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.model.tensors import own_part
 from ..learner.model.training_state import unwrapped
-from ..learner.session import Session, join
+from ..learner.session import Session, add_note, join
 from .auto_attach import BACKWARD_METHODS
 from .batches import count_tokens
 from .loop_rates import LoopRates
@@ -55,6 +56,7 @@ def join_epochs(
     scheduler: Any = None,
     *,
     epochs: int | range,
+    start_epoch: int | None = None,
     accumulation: int | None = None,
     max_steps: int | None = None,
     **options: Any,
@@ -74,8 +76,9 @@ def join_epochs(
         loader: The training loader of a map-style dataset: the object that the script iterates over, so for Accelerate
             and Fabric, the prepared one.
         scheduler: The learning rate scheduler, or a sequence of them. The script still steps it, per epoch or batch.
-        epochs: The number of epochs, or the script's own `range` of them. A range that starts above 1, or at 1 with a
-            restored optimizer, continues from a checkpoint that has completed the earlier epochs.
+        epochs: The number of epochs in the whole job or, if they do not count from 0, their `range`.
+        start_epoch: The epoch with which the script continues, if it has loaded a checkpoint. A new run then trains
+            only the rest of the job. A run that has begun keeps its own progress.
         accumulation: The batches in one optimizer step. Defaults to that of the script's Accelerator, or else to 1.
         max_steps: The script's limit on its optimizer steps, if that ends training before the last epoch does.
         **options: Keyword arguments for join(), such as `data` or `tensors`. `job` may be a dict of the fields in which
@@ -104,23 +107,22 @@ def join_epochs(
     """
     check_options(join, options)
     numbers = range(epochs) if isinstance(epochs, Integral) else epochs
-    if not (isinstance(numbers, range) and numbers.step == 1 and numbers.start >= 0):
+    if not (isinstance(numbers, range) and numbers.step == 1):
         raise SettingError(f"epochs must be a whole number or a range of consecutive ones, not {epochs!r}")
+    remaining = range(numbers.start if start_epoch is None else start_epoch, numbers.stop)
     if not names_a_run(options.get("address")):
         log.info("training_alone", message="no broker is named, so this script trains without a run")
-        return EpochLoop(numbers)
+        return EpochLoop(remaining)
     if not loaders.is_table(loader):
-        raise SettingError(_NOT_A_LOADER.format(type(loader).__name__))
+        raise SettingError(_NOT_A_LOADER)
     if not (numbers and len(loader)):
         raise SettingError(f"there is nothing to train on: {len(numbers)} epochs of {len(loader)} batches")
+    if remaining.start < numbers.start:
+        raise SettingError(f"start_epoch is {start_epoch}, but the epochs begin with {numbers.start}")
 
-    optimizers = [unwrapped(each) for each in as_list(optimizer)]
-    is_restored = any(getattr(each, "state", None) for each in optimizers)
-    counts_from_one = numbers.start == 1 and not is_restored
-    all_numbers = numbers if counts_from_one else range(numbers.stop)
     if accumulation is None:
         accumulation = getattr(getattr(loader, "gradient_state", None), "num_steps", 1)
-    job = _job_of_loop(loader, len(all_numbers), accumulation, max_steps)
+    job = _job_of_loop(loader, len(numbers), accumulation, max_steps)
     defaults = {
         "job": job,
         "address": None,
@@ -128,7 +130,7 @@ def join_epochs(
         "share_rows": True,
         "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
     }
-    resumed_epochs = numbers.start - all_numbers.start
+    resumed_epochs = remaining.start - numbers.start
     training = Training(
         model,
         optimizer,
@@ -138,8 +140,9 @@ def join_epochs(
         can_share=loaders.can_share_rows(loader),
     )
     try:
+        optimizers = [unwrapped(wrapper) for wrapper in as_list(optimizer)]
         return _RunLoop(
-            training, model, optimizers, loader, scheduler, job=job, numbers=all_numbers, resumed_epochs=resumed_epochs
+            training, model, optimizers, loader, scheduler, job=job, numbers=numbers, resumed_epochs=resumed_epochs
         )
     except BaseException as error:
         training.close(error)
@@ -195,10 +198,24 @@ class EpochLoop:
         Fabric reports the loss by itself.
         """
 
+    def global_weights(self) -> AbstractContextManager[object]:
+        """Return a context with the global weights, to evaluate or save in mid-epoch. See Session.global_weights()."""
+        return nullcontext()
+
     def log(self, metrics: Mapping[str, float | Tensor] | None = None, /, **values: float | Tensor) -> None:
         """Report metrics to the run, as in `loop.log(eval_loss=...)`. See Session.log()."""
         if self.session is not None:
             self.session.log(metrics, **values)
+
+
+@dataclass
+class _Step:
+    """What the loader has yielded since the last optimizer step."""
+
+    newest_batches: deque[Any]
+    batches: int = 0
+    tokens: int = 0
+    loss: float | Tensor | None = None
 
 
 class _RunLoop(EpochLoop):
@@ -233,6 +250,8 @@ class _RunLoop(EpochLoop):
         self._rates = LoopRates(training, optimizers, scheduler)
         self._resumed_epochs = resumed_epochs
         self._steps_per_epoch = job.steps_per_epoch
+        self._steps_to_limit = training.script_steps - resumed_epochs * job.steps_per_epoch
+        """The steps until the script's own counter reaches its end. That counts those that a scaler skips too."""
         self._accumulation = min(job.accumulation, len(loader))
         self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
         self._index: int | None = None
@@ -245,12 +264,9 @@ class _RunLoop(EpochLoop):
         """Whether the current epoch has not had an optimizer step yet, so that the next pass may be its training."""
         self._pass: object | None = None
         """Identifies the pass that is in progress. The model holds the local weights only during one."""
-        self._batches: deque[Any] = deque(maxlen=self._accumulation)
-        self._batch_count = 0
-        """The batches since the last optimizer step. `_batches` holds the newest, and `_tokens` counts their tokens."""
-        self._tokens = 0
-        self._loss: float | Tensor | None = None
-        self._has_seen_whole_step = False
+        self._step = _Step(deque())
+        self._unchecked_steps: float = CHECKED_STEPS
+        """How many more steps may differ from the declared accumulation; infinite once one has matched it."""
 
         self._swap = training.cleanup.enter_context(ExitStack())
         self._whole_loader = loaders.copy_loader(loader)
@@ -258,13 +274,19 @@ class _RunLoop(EpochLoop):
         loaders.reseed_workers(loader, self.session.data_seed)
         if not training.divide(loader, accumulation=job.accumulation):
             loaders.reseed_order(loader, self.session.data_seed)
+            if self.session.adapter.shares_job and training.active:
+                training.warn("data_warning", _UNDIVIDED.format(type(loader).__name__))
         _replace_iteration(loader, self._read, training.cleanup)
         for optimizer in optimizers:
             training.cleanup.callback(optimizer.register_step_pre_hook(self._check_step_is_in_pass).remove)
         _watch_backward(self.report_loss, training.cleanup)
 
     def report_loss(self, loss: float | Tensor) -> None:
-        self._loss = loss.detach() if isinstance(loss, Tensor) else loss
+        self._step.loss = loss.detach() if isinstance(loss, Tensor) else loss
+
+    def global_weights(self) -> AbstractContextManager[object]:
+        has_local_weights = self._pass is not None and self._training.active
+        return self.session.global_weights() if has_local_weights else nullcontext()
 
     # --- epochs ------------------------------------------------------------------------------------------------------
     def __iter__(self) -> Iterator[int]:
@@ -280,8 +302,8 @@ class _RunLoop(EpochLoop):
         while True:
             self._may_train = True
             yield self._numbers[self._index]
-            self._may_train = False
             self._end_pass()  # the script may still hold its iterator
+            self._may_train = False
             self._training.exit_if_preempted()
             if self._index == last:
                 break
@@ -293,8 +315,8 @@ class _RunLoop(EpochLoop):
         try:
             if error is None:
                 self._finish()
-            elif isinstance(error, StopIteration):
-                _fail(_COUNTED_BATCHES)
+            elif isinstance(error, StopIteration | IndexError | ZeroDivisionError):
+                add_note(error, _COUNTED_BATCHES)
         except BaseException as failure:
             error = failure
             raise
@@ -330,6 +352,7 @@ class _RunLoop(EpochLoop):
             yield from self._whole_loader
             return
         self._load_local_weights()
+        self._training.exit_if_preempted()
         self._pass = this_pass = object()
         self._begin_step()
         try:
@@ -349,12 +372,15 @@ class _RunLoop(EpochLoop):
         while True:
             has_stepped = False
             for batch in read_share():
-                self._batches.append(batch)
-                self._batch_count += 1
-                self._tokens += count_tokens(batch)
+                self._step.newest_batches.append(batch)
+                self._step.batches += 1
+                self._step.tokens += count_tokens(batch)
                 yield batch
-                if self._report_step():
+                if self._has_stepped():
                     has_stepped = True
+                    self._check_step()
+                    self._may_train = False
+                    self._report_step()
                     if not self._training.active or self._is_epoch_over():
                         return
             if not has_stepped:  # the script has evaluated on its loader
@@ -362,18 +388,21 @@ class _RunLoop(EpochLoop):
                     _fail(_NO_STEPS)
                 return
             # This learner has read a whole epoch by itself. The run's estimate of that may be short by a step.
-            if not self._batch_count and self._is_epoch_over(ahead=1):
+            if not self._step.batches and self._is_epoch_over(ahead=1):
                 return
 
     def _end_pass(self) -> None:
-        """If a pass is in progress, report its last step, and load the global weights."""
+        """If a pass is in progress, load the global weights."""
         if self._pass is None:
             return
         self._pass = None
-        own_steps = self._training.script_steps - self._resumed_epochs * self._steps_per_epoch
-        has_broken_at_step_limit = self._report_step() and self.session.local_steps == own_steps
-        if has_broken_at_step_limit:
-            self._training.finish(stopped_early=False)
+        # If the script has left the pass after a step, that may be an exception on this rank only. Reporting the step
+        # would wait for the other ranks, so it is put off, unless the script has reached its own limit.
+        if self._has_stepped():
+            self._may_train = False
+            if self._steps_to_limit <= self._attempted_steps():
+                self._report_step()
+                self._training.finish(stopped_early=False)
         if self.session.finished:
             self.session.finish()  # undoes any step after the run's end
         elif self._training.active:
@@ -386,6 +415,8 @@ class _RunLoop(EpochLoop):
         if self._pass is None and self._have_weights_changed():
             self._training.warn("weights_replaced", _WRITE_DISCARDED)
         self._swap.close()
+        if self._has_stepped():
+            self._report_step()
 
     def _have_weights_changed(self) -> bool:
         return not torch.equal(self._checksum_weights(), self._checksums)
@@ -397,31 +428,38 @@ class _RunLoop(EpochLoop):
 
     # --- steps -------------------------------------------------------------------------------------------------------
     def _begin_step(self) -> None:
-        self._batches.clear()
-        self._batch_count = 0
-        self._tokens = 0
-        self._loss = None
+        self._step = _Step(deque(maxlen=self._accumulation))
         self._rates.begin_step()
 
-    def _report_step(self) -> bool:
-        """If the optimizer has stepped on the current batches, report that to the run, and return True."""
-        is_whole = self._batch_count == self._accumulation
-        if self.session.finished:  # the step is going to be undone
-            self._may_train &= not is_whole
-            return is_whole
-        if not (self._batch_count and self.session.adapter.has_stepped):
-            return False
-        self._may_train = False
-        self._has_seen_whole_step |= is_whole
-        if not self._has_seen_whole_step and self.session.local_steps + 1 >= CHECKED_STEPS:
-            _fail(_OTHER_ACCUMULATION.format(actual=self._batch_count, declared=self._accumulation))
+    def _has_stepped(self) -> bool:
+        if self.session.finished:  # the session no longer counts steps
+            return self._step.batches >= self._accumulation
+        return self._step.batches > 0 and self.session.adapter.has_stepped
+
+    def _attempted_steps(self) -> int:
+        return math.ceil(self._step.batches / self._accumulation)
+
+    def _check_step(self) -> None:
+        """Compare the step that has just ended with the declared accumulation, and observe its scheduler."""
+        if self.session.finished:
+            return
+        is_whole = self._step.batches == self._accumulation
+        is_first_of_epoch = self._may_train  # with `if index % n == 0`, that one has a single batch for any n
+        if not is_first_of_epoch:
+            self._unchecked_steps = math.inf if is_whole else self._unchecked_steps - 1
+        if not self._unchecked_steps:
+            _fail(_OTHER_ACCUMULATION.format(actual=self._step.batches, declared=self._accumulation))
         if is_whole:
             self._rates.end_whole_step()
-        skipped = [None] * (self._batch_count - len(self._batches))  # by a gradient scaler; their rows are used up too
-        self._training.count_batches([*skipped, *self._batches])
-        self._training.step(self._tokens, self._loss)
+
+    def _report_step(self) -> None:
+        step = self._step
+        self._steps_to_limit -= self._attempted_steps()
+        if self._training.active:
+            skipped = [None] * (step.batches - len(step.newest_batches))  # by a scaler; their rows are used up too
+            self._training.count_batches([*skipped, *step.newest_batches])
+            self._training.step(step.tokens, step.loss)
         self._begin_step()
-        return True
 
     def _check_step_is_in_pass(self, *_: object) -> None:
         if self._pass is None:
@@ -438,7 +476,7 @@ def _replace_iteration(loader: Any, read: Callable[..., Iterator[Any]], cleanup:
     kind = type(loader)
     members = {"__iter__": lambda self: read(lambda: kind.__iter__(self)), "__module__": kind.__module__}
     set_class = vars(object)["__class__"].__set__  # Accelerate's loaders hide this attribute behind a property
-    set_class(loader, type(kind)(kind.__name__, (kind,), members))
+    set_class(loader, types.new_class(kind.__name__, (kind,), exec_body=lambda body: body.update(members)))
     cleanup.callback(set_class, loader, kind)
 
 
@@ -460,8 +498,12 @@ def _watch_backward(report_loss: Callable[[Tensor], None], cleanup: ExitStack) -
 
 
 _NOT_A_LOADER = (
-    "join_epochs() needs the DataLoader of a map-style dataset as its third argument, not a {} of something else; read "
-    "a stream or your own batches through session.steps() (see docs/train/training-loop.md#loop-over-steps)"
+    "join_epochs() needs the DataLoader of a map-style dataset as its third argument; read a stream or your own "
+    "batches through session.steps() (see docs/train/training-loop.md#loop-over-steps)"
+)
+_UNDIVIDED = (
+    "the run cannot divide the rows of this {}, so each learner picks its own, and some are repeated while others are "
+    "left out; use a plain DataLoader, without a prefetcher around it, whose sampler has a length"
 )
 _LOADED_AFTER_JOIN = (
     "the weights changed between join_epochs() and the first epoch, but the run has already taken them; load a "
@@ -478,12 +520,12 @@ _OTHER_ACCUMULATION = (
 _STEP_OUTSIDE = (
     "the optimizer stepped outside the epoch's pass over the loader that join_epochs() was given, so the run would "
     "lose that step. Train on that same object, once per epoch, with gradients enabled, and step before asking for the "
-    "next batch. If a wrapper reads ahead, pass the wrapper. For any other loop, see "
+    "next batch. Remove any prefetcher that reads ahead. For any other loop, see "
     "docs/train/training-loop.md#loop-over-steps"
 )
 _COUNTED_BATCHES = (
-    "the script called next() after the end of an epoch. In a run, an epoch has only about len(loader) batches, so "
-    "read them with `for batch in loader`"
+    "In a run, an epoch can have fewer or more batches than len(loader). If the script relies on their number, read "
+    "them with `for batch in itertools.islice(loader, len(loader))`"
 )
 _NO_STEPS = (
     "the weights changed during a whole pass over the loader, but no torch optimizer stepped, so the run cannot tell "

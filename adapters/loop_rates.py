@@ -15,6 +15,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..learner.model.training_state import unwrapped
 from .training import Training
@@ -45,17 +46,18 @@ class LoopRates:
     def __init__(self, training: Training, optimizers: Sequence[Any], scheduler: Any) -> None:
         self._training = training
         given = scheduler if isinstance(scheduler, list | tuple) else [scheduler]
-        schedulers = [getattr(each, "scheduler", each) for each in given]  # without Accelerate's wrapper
+        schedulers: list[Any] = [getattr(outer, "scheduler", outer) for outer in given]  # without Accelerate's wrapper
         self._schedules: dict[Any, _Schedule] = {}
         """By optimizer. If one has several schedulers, only the script knows how they combine."""
         for optimizer in optimizers:
-            own = [each for each in schedulers if unwrapped(getattr(each, "optimizer", None)) is optimizer]
+            own = [found for found in schedulers if unwrapped(getattr(found, "optimizer", None)) is optimizer]
             if len(own) == 1 and _has_position(own[0]):
                 self._schedules[optimizer] = _Schedule(own[0], own[0].last_epoch)
             training.cleanup.callback(optimizer.register_step_pre_hook(self._scale_rates).remove)
             training.cleanup.callback(optimizer.register_step_post_hook(self._restore_rates).remove)
         self._has_local_rates = len(self._schedules) < len(optimizers)
         self._is_late = False
+        self._is_restored = False
         self._missed_epochs = 0
         self._unscaled: list[tuple[dict[str, Any], Any]] = []
 
@@ -63,6 +65,7 @@ class LoopRates:
         """Begin at the run's `epoch`, which is `missed_epochs` after the script's own start or restored checkpoint."""
         session = self._training.session
         self._missed_epochs = missed_epochs
+        self._is_restored = is_restored
         self._is_late = any(session.adapter.versions)
         if self._is_late:
             log.warning("joined_in_mid_run", learner=session.name, message=_STARTS_OVER.format(epoch))
@@ -90,6 +93,8 @@ class LoopRates:
     def _match_run(self, schedule: _Schedule) -> None:
         scheduler = schedule.scheduler
         if schedule.steps_per_update:
+            if schedule.first_position > schedule.steps_per_update and not self._is_restored:
+                raise SettingError(_RESTORED.format(schedule.first_position))
             self._training.follow(scheduler, period=1 / schedule.steps_per_update)
             return
         for _ in range(schedule.first_position + self._missed_epochs - scheduler.last_epoch):
@@ -127,8 +132,12 @@ _STARTS_OVER = (
 )
 _LOCAL_RATE = (
     'this learner began at epoch {}, and the run cannot set its learning rate. Like its "best" checkpoint, that starts '
-    "over, unless it is constant or computed from the epoch's number. Pass the scheduler to join_epochs(), or for a "
-    "plateau scheduler, restore it and the optimizer from a checkpoint first"
+    "over, unless it is constant or computed from the epoch's number. The run can set the rate if join_epochs() gets "
+    "one torch scheduler per optimizer, other than ReduceLROnPlateau and ChainedScheduler"
+)
+_RESTORED = (
+    "the scheduler was already at its step {}, but the run would start its schedule over; if the script continues from "
+    "a checkpoint, pass join_epochs() the epochs of the whole job, and start_epoch"
 )
 _IRREGULAR = (
     "the script steps its scheduler neither once per epoch nor equally often in each optimizer step, so the rate "

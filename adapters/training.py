@@ -336,7 +336,7 @@ _FOR_TRAINERS = {
 """Replacements for the warnings whose usual advice is to call the session, which these scripts do not do."""
 _LOCAL_SCHEDULE = (
     "{} follows this learner's own steps instead of the run, so learners that joined at different times use different "
-    "learning rates; use a schedule that depends only on the step, and let the trainer step it"
+    "learning rates; use a schedule that depends only on the step"
 )
 _OWN_RATE = (
     "the script sets learning rates beside its scheduler, so both are left as they are, and count this learner's own "

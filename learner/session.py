@@ -898,7 +898,7 @@ class Session:
         rows = self._link.mailbox.work.sizer.untried_rows
         is_script_error = isinstance(error, Exception) and not isinstance(error, DilocoError)
         if rows is not None and is_script_error and not self._guard.is_closed:
-            _add_note(error, _SMALLER_BATCH.format(rows))
+            add_note(error, _SMALLER_BATCH.format(rows))
         self._leave(_abort_reason(error))
 
     def __enter__(self) -> Self:
@@ -1008,12 +1008,12 @@ class Session:
         self.abort()
 
 
-def _add_note(error: BaseException | None, note: str) -> None:
+def add_note(error: BaseException | None, note: str) -> None:
     """Show a note below the error's traceback or, before Python 3.11, in the log."""
     if add_note := getattr(error, "add_note", None):
         add_note(note)
     else:
-        log.warning("smaller_batch_failed", message=note)
+        log.warning("possible_cause", message=note)
 
 
 def _abort_reason(error: BaseException | None) -> str:

@@ -37,7 +37,9 @@ def visits(place: Path) -> Counter[int]:
 def main(framework: str, *traits: str) -> None:
     ranks = int(os.environ.get("WORLD_SIZE", "1"))
     is_second = os.environ.get("DILOCO_COPY") == "2"
-    row_seconds = ROW_SECONDS * (3 if "slow" in traits and is_second else 1)
+    # The last second of a killed learner is repeated, so that run must not be too short.
+    is_slower = "killed" in traits or ("slow" in traits and is_second)
+    row_seconds = ROW_SECONDS * (3 if is_slower else 1)
     model: Any = torch.nn.Linear(1, 1)
     optimizer: Any = torch.optim.SGD(model.parameters(), 0.1)
     dataset: Any = range(ROWS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from itertools import groupby
 from pathlib import Path
@@ -11,7 +12,6 @@ from typing import Any
 
 import epochs_script
 import pytest
-from decoupled_diloco.common.run.folder import RunFolder
 from epochs_script import ACCUMULATION, BATCH, EPOCHS, ROWS, records, visits
 from run import START_SECONDS, Process
 from transport import free_port
@@ -69,7 +69,7 @@ def test_two_learners_keep_the_accumulation_and_divide_the_rows(tmp_path: Path, 
         assert mode(len(batch["rows"]) for batch in log) == BATCH // 2
         assert len(log) % ACCUMULATION == 0
         assert len(log) == pytest.approx(EPOCHS * ROWS / BATCH / ranks, rel=0.1)
-    has_loss = RunFolder(tmp_path / "runs/it").summary().get("training_loss") is not None
+    has_loss = re.search(r"loss \d", up.output) is not None
     assert has_loss == (not arguments.startswith("torch"))
 
 

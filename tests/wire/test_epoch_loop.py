@@ -6,8 +6,9 @@ import copy
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import decoupled_diloco
 import pytest
@@ -101,7 +102,7 @@ def leave_in_epoch(run: SyncerRun, epoch: int, *, epochs: int = EPOCHS) -> None:
             script.train(lambda: len(script.rates) < (epoch + 0.5) * STEPS or exit_cleanly())
 
 
-def exit_cleanly() -> None:
+def exit_cleanly() -> NoReturn:
     raise SystemExit(0)
 
 
@@ -208,7 +209,7 @@ def test_a_scheduler_that_steps_irregularly_is_left_to_the_script(run: SyncerRun
         scheduler = lr_scheduler.ExponentialLR(script.optimizer, 0.5)
         with script.join(target, scheduler) as loop:
             for _ in loop:
-                script.train(lambda: len(script.rates) % 10 != 1 or scheduler.step())  # noqa: B023
+                script.train(lambda: len(script.rates) % 10 != 1 or scheduler.step())  # type: ignore[func-returns-value]  # noqa: B023
         rates.append(script.rates)
     assert rates[0] == pytest.approx(rates[1])
     assert events("schedule_is_local")
@@ -216,7 +217,7 @@ def test_a_scheduler_that_steps_irregularly_is_left_to_the_script(run: SyncerRun
 
 def test_a_script_that_resumes_trains_only_its_remaining_epochs(run: SyncerRun) -> None:
     script = Script()
-    with script.join(run, epochs=range(3, 5)) as loop:
+    with script.join(run, epochs=range(1, 5), start_epoch=3) as loop:
         numbers = [epoch for epoch in loop if script.train() is None]  # type: ignore[func-returns-value]
     assert numbers == [3, 4]
     assert Counter(script.rows) == dict.fromkeys(range(ROWS), 2)
@@ -315,6 +316,8 @@ def test_an_exception_surfaces_without_waiting_for_the_run(run: SyncerRun, event
             script.train(lambda: 1 / (5 - len(script.rates)))
     assert not events("waiting_for_final_model")
     assert events("left")[0]["reason"] == "failed"
+    assert loop.session is not None
+    assert loop.session.local_steps == 4, "reporting the fifth step could wait for other ranks"
 
 
 @pytest.mark.parametrize("undoes_it", [False, True])
@@ -343,17 +346,16 @@ def accumulate(script: Script, loop: EpochLoop) -> None:
         script.train(accumulation=2)
 
 
+def accumulate_from_zero(script: Script, loop: EpochLoop) -> None:
+    for _ in loop:
+        for index, rows in enumerate(script.loader):
+            script.train_batch(rows, steps=index % 2 == 0)
+
+
 def train_on_another_loader(script: Script, loop: EpochLoop) -> None:
     script.loader = Script().loader
     for _ in loop:
         script.train()
-
-
-def count_batches(script: Script, loop: EpochLoop) -> None:
-    for _ in loop:
-        batches = iter(script.loader)
-        for _ in range(2 * len(script.loader)):
-            next(batches)
 
 
 def update_by_hand(script: Script, loop: EpochLoop) -> None:
@@ -367,8 +369,8 @@ def update_by_hand(script: Script, loop: EpochLoop) -> None:
     [
         (load_after_joining, "load a checkpoint, or initialize the model, before join_epochs"),
         (accumulate, "every 2 batches, but join_epochs.. has accumulation=1"),
+        (accumulate_from_zero, "every 2 batches, but join_epochs.. has accumulation=1"),
         (train_on_another_loader, "stepped outside the epoch's pass"),
-        (count_batches, "called next.. after the end of an epoch"),
         (update_by_hand, "no torch optimizer stepped"),
     ],
 )
@@ -378,7 +380,44 @@ def test_an_unsupported_loop_fails_in_its_first_steps(
     script = Script()
     with pytest.raises(SettingError, match=cause), script.join(run) as loop:
         mistake(script, loop)
-    assert len(script.rates) <= 8
+    assert len(script.rates) <= 9
+
+
+def test_a_restored_schedule_needs_its_start_epoch(run: SyncerRun) -> None:
+    script = Script()
+    scheduler = lr_scheduler.LinearLR(script.optimizer, 1.0, 0.0, EPOCHS * STEPS)
+    script.train(scheduler.step)
+    with pytest.raises(SettingError, match="start_epoch"), script.join(run, scheduler, epochs=range(1, 3)) as loop:  # noqa: PT012
+        for _ in loop:
+            script.train(scheduler.step)
+
+
+def test_a_script_that_takes_exactly_the_loaders_length_keeps_its_rows(run: SyncerRun) -> None:
+    script = Script()
+    with script.join(run) as loop:
+        assert loop.session is not None
+        for _ in loop:
+            for rows in islice(script.loader, len(script.loader)):
+                script.train_batch(rows)
+            validated = script.weights.tolist()
+    assert loop.session.local_steps == EPOCHS * STEPS
+    assert Counter(script.rows) == dict.fromkeys(range(ROWS), EPOCHS)
+    assert validated == global_weights(run)
+
+
+def test_an_evaluation_in_mid_epoch_can_use_the_global_weights(run: SyncerRun) -> None:
+    script = Script()
+    with script.join(run, epochs=1) as loop:
+        initial = script.weights
+        for _ in loop:
+            for rows in script.loader:
+                script.train_batch(rows)
+                local = script.weights
+                with loop.global_weights():
+                    assert len(script.rates) > 1 or torch.equal(script.weights, initial)
+                assert torch.equal(script.weights, local)
+            with loop.global_weights():
+                assert script.weights.tolist() == global_weights(run)
 
 
 def test_a_stream_is_refused_before_joining() -> None:

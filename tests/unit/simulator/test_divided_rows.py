@@ -252,7 +252,7 @@ def test_an_error_on_the_first_smaller_batch_names_the_option(
         run.add(name, Job(epochs=EPOCHS, dataset_size=ROWS, batch_size=BATCH), train)
     with pytest.raises(RuntimeError, match="invalid for input of size 16") as raised, logged(tmp_path) as events:
         run.finish()
-    notes = getattr(raised.value, "__notes__", events("smaller_batch_failed"))
+    notes = getattr(raised.value, "__notes__", events("possible_cause"))
     assert ("--divide steps" in str(notes)) == names_option
 
 
