@@ -376,18 +376,25 @@ class _RunLoop(EpochLoop):
                 self._step.batches += 1
                 self._step.tokens += count_tokens(batch)
                 yield batch
-                if self._has_stepped():
-                    has_stepped = True
-                    self._check_step()
-                    self._may_train = False
-                    self._report_step()
-                    if not self._training.active or self._is_epoch_over():
-                        return
+                if not self._has_stepped():
+                    continue
+                has_stepped = True
+                # A script that resumes may skip to its place in the epoch. Reading afresh gives those rows back.
+                has_skipped_ahead = not self.session.local_steps and self._step.batches > self._accumulation
+                self._check_step()
+                if has_skipped_ahead:
+                    self._step.batches = self._accumulation
+                self._may_train = False
+                self._report_step()
+                if not self._training.active or self._is_epoch_over():
+                    return
+                if has_skipped_ahead:
+                    break
             if not has_stepped:  # the script has evaluated on its loader
                 if not self.session.local_steps and self._have_weights_changed():
                     _fail(_NO_STEPS)
                 return
-            # This learner has read a whole epoch by itself. The run's estimate of that may be short by a step.
+            # If this learner has read a whole epoch by itself, the run's estimate of that may be short by a step.
             if not self._step.batches and self._is_epoch_over(ahead=1):
                 return
 

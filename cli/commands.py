@@ -130,7 +130,7 @@ def up(context: click.Context, /, **_options: Any) -> int:
     merges the learners' work, saves and exits; the second kills everything. `--resume NAME` continues a stopped run.
 
     With a COMMAND, each learner runs that command on its own GPUs. A Hugging Face or Lightning Trainer joins the run
-    automatically; any other loop calls join(model, optimizer). {learner} in COMMAND is replaced by the learner's name.
+    automatically; any other loop calls join_epochs() or join(). {learner} in COMMAND becomes the learner's name.
 
     Example: diloco up --learners 2 -- python train.py
 

@@ -38,7 +38,7 @@ LimitReason = Literal["rows", "batch_norm", "accumulation", "script", "batch_siz
 LIMIT_REASONS: dict[LimitReason, str] = {
     "rows": "a batch has fewer rows than there are learners",
     "batch_norm": f"batch norm needs {MIN_BATCH_NORM_ROWS} rows per rank",
-    "accumulation": "the micro-batches are too small to divide (a loop over session.steps() would divide their number)",
+    "accumulation": "the micro-batches are too small to divide (enlarge them, or loop over session.steps())",
     "script": "the script's loader or loss needs whole batches",
     "batch_size": "the Job has no batch_size",
     "option": "--divide steps keeps every batch whole",

@@ -420,6 +420,18 @@ def test_an_evaluation_in_mid_epoch_can_use_the_global_weights(run: SyncerRun) -
                 assert script.weights.tolist() == global_weights(run)
 
 
+def test_batches_that_a_resuming_script_skips_are_trained_on_later(run: SyncerRun) -> None:
+    script = Script()
+    with script.join(run) as loop:
+        for epoch in loop:
+            for index, rows in enumerate(script.loader):
+                if epoch > 0 or index >= STEPS // 2:
+                    script.train_batch(rows)
+    visits = Counter(script.rows)
+    assert visits.total() == EPOCHS * ROWS
+    assert sum(count != EPOCHS for count in visits.values()) <= 2 * BATCH, "only the first step is misattributed"
+
+
 def test_a_stream_is_refused_before_joining() -> None:
     script = Script()
     script.loader = iter(script.loader)
