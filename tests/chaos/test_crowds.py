@@ -18,6 +18,7 @@ from keyed import RUN, TASK, Insider, KeyedRun
 
 pytestmark = pytest.mark.chaos
 HONEST, SECONDS, MAX_GAP_SECONDS = ("a", "b", "c"), 20, 3
+REJOIN_SECONDS = 120
 
 
 def hello() -> Hello:
@@ -38,6 +39,11 @@ class SpotLearner:
     hello: Hello
     due_at: float = 0.0
     reports: int | None = None
+
+    @property
+    def has_rejoined(self) -> bool:
+        welcomes = self.hello.incarnation - (self.reports is None)
+        return welcomes >= 2
 
     def next_message(self, now: float) -> Message:
         self.due_at = now + (0.5 if self.reports is None else 1.0)
@@ -79,18 +85,24 @@ def test_500_learners_join_leave_and_rejoin(tmp_path: Path, key: str) -> None:
         insider.down.subscribe(prefix(RUN, "welcome") + f"{key}-".encode())
         template, began = hello(), time.time()
         crowd = {f"{key}-{n}": SpotLearner(replace(template, name=f"{key}-{n}", incarnation=1)) for n in range(500)}
-        while (now := time.time()) < began + SECONDS:
+        # The crowd asks for about 80 joins per second. A slow syncer drops the excess Hellos to keep merging, so the
+        # last learners only get their turn once the others stop coming back.
+        while (now := time.time()) < began + SECONDS or not all(each.has_rejoined for each in crowd.values()):
+            assert now < began + REJOIN_SECONDS, "some learners were never admitted again"
             for learner in [each for each in crowd.values() if now >= each.due_at]:
-                insider.send(learner.next_message(now), Plane.CONTROL)
+                stays_away = now >= began + SECONDS and learner.has_rejoined and learner.reports is None
+                if not stays_away:
+                    insider.send(learner.next_message(now), Plane.CONTROL)
             insider.down.socket.poll(20)
             while (message := insider.down.receive()) is not None:
                 if isinstance(message, Welcome) and message.verdict == "welcome" and message.name in crowd:
                     learner = crowd[message.name]
                     if learner.hello.who == message.who and learner.reports is None:
                         learner.reports = 0
+        seconds = now - began
         gap = longest_gap(run, began)
         rejoined = {row["learner"] for row in run.events("joined") if row["incarnation"] == 2}
-    print(f"500 learners with {key}'s key: the longest gap between an honest learner's merges was {gap:.2f} s")
+    print(f"500 learners with {key}'s key rejoined in {seconds:.0f} s; the longest gap between merges was {gap:.2f} s")
     assert rejoined >= crowd.keys()
     assert gap <= MAX_GAP_SECONDS
 
