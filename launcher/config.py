@@ -80,7 +80,8 @@ class UpConfig(ScriptOptions):
     machine can resume the run. Defaults to the run's folder.
     """
     resume: Path | None = None
-    """Name or folder of a stopped run to resume. It keeps its settings, but its length and --max-time can change."""
+    """Name or folder of a stopped run to resume. Unlike --run, it never starts a new run, and accepts a different
+    COMMAND. The run keeps its settings, but its length and --max-time can change."""
     redis: str | None = field(default=None, repr=False)
     """URL of a running Redis or Valkey, such as redis://HOST:6379/0. By default, an embedded server is started."""
     redis_port: int = setting(0, at_least=0, at_most=65_535)

@@ -48,6 +48,7 @@ from .run_storage import (
     check_run_name,
     create_run,
     current_setup,
+    may_have_begun,
     reached_step,
     refuse_if_served,
     required_setup,
@@ -67,7 +68,7 @@ class Prepared:
     folder: RunFolder
     setup: Setup
     config: UpConfig
-    """The configuration with its ports resolved and, for --resume, with the saved options filled in."""
+    """The configuration with its ports resolved and, for an existing run, with the saved options filled in."""
     fresh: bool
     """Whether this command created the folder."""
     lock: IO[bytes]
@@ -76,6 +77,22 @@ class Prepared:
     """The command that learners run; None for the built-in learner."""
     gpus: list[str] = field(default_factory=list)
     """The CUDA_VISIBLE_DEVICES entries that the copies of the command divide among them."""
+
+
+class AlreadyFinished(Exception):
+    """The run in `folder` has nothing left to train. That is not an error, because schedulers repeat their command."""
+
+    def __init__(self, folder: RunFolder, setup: Setup) -> None:
+        summary = folder.summary()
+        epochs = setup.settings.epochs
+        length = f"--epochs above {epochs:g}" if epochs else f"--steps above {setup.settings.steps}"
+        limit = "--max-time" if summary.get("ended_early") == OUT_OF_TIME else length
+        super().__init__(
+            f"{folder.name} has already finished, at step {summary.get('t')}, and its model is "
+            f"{folder.name}/{folder.model.name}. To train a new model, choose a different --run; to train this one "
+            f"further, raise {limit}; to view its results, run `diloco report {folder.name}`"
+        )
+        self.folder = folder
 
 
 def _check_optimizer(setup: Setup, config: UpConfig) -> None:
@@ -88,22 +105,18 @@ def _check_optimizer(setup: Setup, config: UpConfig) -> None:
 
 
 def prepare(given: Mapping[str, Any]) -> Prepared:
-    """Run all checks, then create the run's folder, or open it for --resume.
+    """Run all checks, then open the run's folder if the run exists, and otherwise create it.
 
     Args:
         given: Options set on the command line or in the environment.
 
     Raises:
         SettingError: A check failed.
+        AlreadyFinished: The run has finished, and the options do not extend it.
     """
     config = UpConfig.of(given)
-    if config.resume is not None:
-        return _resume(config.resume, given)
-    if stored := stored_setup(config.storage):
-        raise SettingError(
-            f"{config.storage} already holds a run; add `--resume {stored.settings.run}` to continue it, "
-            "or choose a different --storage"
-        )
+    if (existing := config.resume or _existing_run(given, config)) is not None:
+        return _resume(existing, given)
     if (origin := find_origin(config.init, (config.directory, config.storage))) is not None:
         # The old run's other machines may be gone.
         given = {"wait_for": 0, "via": "", **given, "init": origin.init}
@@ -134,6 +147,19 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
     return Prepared(
         folder=folder, setup=setup, config=config, fresh=True, lock=_lock(folder), command=command, gpus=gpus
     )
+
+
+def _existing_run(given: Mapping[str, Any], config: UpConfig) -> Path | None:
+    """Return the folder in which to continue the run that --run, --dir or --storage names, or None for a new run."""
+    run = check_name("--run", given["run"]) if "run" in given else ""
+    folder = config.directory or (RUNS / run if run else None)
+    if folder is not None and RunFolder(folder).holds_run:
+        return folder.absolute()
+    stored = stored_setup(config.storage)
+    if stored is None:
+        return None
+    check_run_name(replace(stored, storage=config.storage), run)
+    return (folder or RUNS / stored.settings.run).absolute()
 
 
 def _task_options(given: Mapping[str, Any]) -> list[str]:
@@ -185,6 +211,8 @@ def _inherited_command(
     if setup.task is not None:
         if command is not None:
             raise SettingError(f"{name} is trained by the built-in learner; omit the command")
+    elif options := _task_options(given):
+        raise SettingError(f"the learners of {name} bring their own model; omit {options[0]}")
     elif config.learners and command is None:
         command = Command.load(folder) if folder else None
         if command is None:
@@ -204,26 +232,21 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
     saved = current_setup(folder, given.get("storage", ""))  # first, because locking creates a file in the folder
     with ExitStack() as stack:
         lock = stack.enter_context(_lock(folder))
-        is_typed = sys.stdin is not None and sys.stdin.isatty()  # and therefore not an automatic restart
+        is_requested = "resume" in given  # otherwise, this repeats the command that has started the run
+        is_typed = is_requested and sys.stdin is not None and sys.stdin.isatty()  # and so not an automatic restart
         setup = continued_setup(folder.name, forget_applied(saved, given) if is_typed else saved, given, folder)
         refuse_if_served(folder, setup)
         config = _with_remembered(setup, given)
         config.check(setup.settings)
         command = _inherited_command(folder, setup, given, config)
         _check_script_options(given, command)
+        if not is_requested:
+            _check_same_command(folder, command)
+        if folder.has_finished(setup.settings.steps, setup.max_time):
+            raise AlreadyFinished(folder, setup)
         _check_time_left(folder, setup)
         if given.get("wait_for") and folder.has_merged():
             echo("diloco: --wait-for has no effect, because this run has begun; others can join at any time", err=True)
-        if folder.has_finished(setup.settings.steps, setup.max_time):
-            done = folder.summary().get("t")
-            steps = setup.settings.steps
-            epochs = setup.settings.epochs
-            length = f"--epochs above {epochs:g}" if epochs else f"--steps above {steps}"
-            raise SettingError(
-                f"{folder.name} has finished its {done} steps, and its model is {folder.name}/{folder.model.name}; to "
-                f"train a new model, choose another run name; to continue this one, raise {length}; or view its "
-                f"results with `diloco report {folder.name}`"
-            )
         if setup.task is None:
             config = replace(config, evaluator=False)
             setup = replace(setup, local=config.remembered())
@@ -238,6 +261,18 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         save_setup(folder, setup, changes_length=setup.applied_options != saved.applied_options)
         stack.pop_all()
     return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock, command=command, gpus=gpus)
+
+
+def _check_same_command(folder: RunFolder, command: Command | None) -> None:
+    """Raise SettingError if a run's name is reused with a different command, which is probably a new experiment."""
+    saved = Command.load(folder)
+    if saved is None or command is None or not may_have_begun(folder.storage_location):
+        return
+    if list(command.words) != list(saved.words):
+        raise SettingError(
+            f"{folder.name} was last trained with a different command; choose a different --run for a new model, or "
+            f"pass `--resume {folder.name}` instead to continue it with this command"
+        )
 
 
 def _check_time_left(folder: RunFolder, setup: Setup) -> None:

@@ -35,7 +35,7 @@ from .final_report import (
 )
 from .hub import invitation_for
 from .ports import port_of
-from .preflight import Prepared, prepare
+from .preflight import AlreadyFinished, Prepared, prepare
 from .programs import outcomes_folder
 from .remote_access import RemoteAccess
 from .run_storage import release
@@ -63,7 +63,13 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
         make_stdout_expendable()
     console = PlainConsole(stderr=as_json)
     with StopRequest() as stop_request:
-        prepared = prepare(given)
+        try:
+            prepared = prepare(given)
+        except AlreadyFinished as finished:
+            console.print(str(finished), soft_wrap=True)
+            if as_json:
+                _deliver(json_line(read_summary(finished.folder).results()), finished.folder.name)
+            return 0
         access = RemoteAccess(prepared.folder, prepared.config)
         with prepared.lock, closing(Dashboard(prepared.folder)) as dashboard, closing(access):
             try:
@@ -126,7 +132,8 @@ def _serve(
 def _print_start(supervisor: Supervisor, dashboard: Dashboard, access: RemoteAccess, console: PlainConsole) -> None:
     settings = supervisor.prepared.setup.settings
     folder = supervisor.folder
-    lines = [f"run {settings.run} in {folder.name}, broker {supervisor.broker}"]
+    verb = "" if supervisor.prepared.fresh else "resuming "
+    lines = [f"{verb}run {settings.run} in {folder.name}, broker {supervisor.broker}"]
     if settings.epochs:
         lines += [f"  length:       {settings.epochs:.4g} {'epoch' if settings.epochs == 1 else 'epochs'}"]
     if max_time := supervisor.prepared.setup.max_time:

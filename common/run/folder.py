@@ -34,7 +34,7 @@ import msgspec
 
 from ..config import OUT_OF_TIME, RunSettings, TaskSettings, allows_more_time
 from ..errors import SettingError
-from ..files import write_json
+from ..files import WRITING, write_json
 from ..printable import printable
 from ..schema import Record
 from . import stored
@@ -198,21 +198,13 @@ class RunFolder:
     def create(path: Path, setup: Setup) -> RunFolder:
         """Create the folder of a new run. Raise SettingError if it is not empty or cannot be written."""
         folder = RunFolder(path.absolute())
-        if folder.holds_run:
-            settings = folder.setup().settings
-            if folder.is_finished():
-                raise SettingError(
-                    f"{folder.name} already holds the finished run {settings.run!r}; choose a different --run or --dir"
-                )
-            raise SettingError(
-                f"{folder.name} already holds the run {settings.run!r}; continue it with {folder.how_to_continue}, "
-                "or choose a different --run or --dir"
-            )
+        logs = folder.path / "logs"
         try:
             folder.path.mkdir(parents=True, exist_ok=True)
-            if any(folder.path.iterdir()):
+            # A process that was killed in this method leaves an empty logs folder, and maybe a temporary file.
+            if any(path != logs and not path.name.startswith(WRITING) for path in folder.path.rglob("*")):
                 raise SettingError(f"{folder.name} is not empty; choose an empty --dir, or one that does not exist yet")
-            (folder.path / "logs").mkdir()
+            logs.mkdir(exist_ok=True)
             folder.write_setup(setup)
         except OSError as error:
             raise SettingError(f"cannot write {folder.name}: {error.strerror}; choose a different --dir") from error

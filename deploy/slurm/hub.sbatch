@@ -17,13 +17,10 @@
 # sbatch runs a copy of this script, so ask Slurm where the original is.
 source "$(scontrol show job "$SLURM_JOB_ID" | sed -n '/^ *Command=/{s///;s|/[^/]*\.sbatch.*||p;q}')/common.sh" || exit 2
 
-where=(--run "$run")
-[[ -e $folder/settings.json ]] && where=(--resume "$folder")
-
 [[ -n ${SLURM_JOB_GPUS:-} ]] || export CUDA_VISIBLE_DEVICES= # the evaluator must not use the GPUs of other jobs
 
 # It takes a free port, and writes the address and the key for the learners into the run's folder.
-srun diloco up --learners 0 --host 0.0.0.0 "${where[@]}" "$@" &
+srun diloco up --learners 0 --host 0.0.0.0 --run "$run" "$@" &
 wait_for_step
 code=$?
 ((code == 0)) || exit_if_signalled

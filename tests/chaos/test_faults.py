@@ -162,9 +162,9 @@ def test_versions_never_go_back(finished: Run) -> None:
 def test_a_finished_run_is_not_resumed(finished: Run) -> None:
     steps = finished.metrics["steps"]
     with Process(finished.place, "up", "--resume", "runs/it") as again:
-        assert again.wait() == 2
-        assert_mentions(again.error_message, "finished", "--steps")
-        assert numbers_in(again.error_message) == [steps, steps], "the steps taken, and the value to exceed"
+        assert again.wait() == 0
+        assert_mentions(again.output, "finished", "--steps")
+        assert numbers_in(again.output) == [steps, steps], "the steps taken, and the value to exceed"
 
 
 # --- its tape --------------------------------------------------------------------------------------------------------

@@ -14,7 +14,8 @@ from pathlib import Path
 import click
 import pytest
 from decoupled_diloco.cli.commands import group, run_command
-from decoupled_diloco.common.config import DERIVED, RunSettings, TaskSettings
+from decoupled_diloco.common.config import DERIVED, OUT_OF_TIME, RunSettings, TaskSettings
+from decoupled_diloco.common.files import WRITING
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.run.orphan_file import orphan_metadata
 from decoupled_diloco.launcher.ports import broker_port
@@ -232,11 +233,39 @@ def test_two_runs_that_start_in_the_same_moment_do_not_choose_the_same_ports() -
             child.communicate("\n")
 
 
-def test_a_folder_that_holds_another_run_is_refused(refuse: Refuse, tmp_path: Path) -> None:
-    RunFolder.create(tmp_path / "runs" / "one", Setup(settings=RunSettings(run="one"), task=TaskSettings()))
-    message = refuse("up", "--run", "one")
-    assert "runs/one" in message
-    assert "--resume" in message
+@pytest.mark.parametrize(
+    "given",
+    [{"run": "one"}, {"directory": Path("there")}, {"run": "one", "preset": "diloco", "max_time": 60.0, "wait_for": 2}],
+)
+def test_a_repeated_command_continues_its_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: dict[str, object]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "text").write_bytes(b"x" * 500)
+    given = given | {"data": Path("text"), "steps": 100, "layers": 1}
+    first = prepare(given)
+    first.lock.close()
+    second = prepare(given)
+    second.lock.close()
+    assert (first.fresh, second.fresh) == (True, False)
+    assert (second.folder, second.setup.settings) == (first.folder, first.setup.settings)
+
+
+def test_a_run_that_was_killed_while_its_folder_was_created_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("runs/one/logs").mkdir(parents=True)
+    Path(f"runs/one/{WRITING}settings.json").write_text("{")
+    prepared = prepare({"run": "one", "learners": 0})
+    prepared.lock.close()
+    assert prepared.fresh
+
+
+def test_a_name_that_is_reused_with_other_settings_is_refused(refuse: Refuse) -> None:
+    prepare({"run": "one", "learners": 0}).lock.close()
+    assert "--seed 3 cannot change runs/one" in refuse("up", "--run", "one", "--seed", "3")
+    assert "omit --layers" in refuse("up", "--run", "one", "--layers", "3")
 
 
 def test_a_folder_with_other_things_in_it_is_refused(refuse: Refuse, tmp_path: Path) -> None:
@@ -365,9 +394,20 @@ def test_no_run_begins_from_a_file_that_holds_no_model(refuse: Refuse, tmp_path:
     assert not (tmp_path / "runs").exists()
 
 
-def test_a_finished_run_wants_more_steps_to_continue(refuse: Refuse, stopped: RunFolder) -> None:
-    (stopped.path / "summary.json").write_text(json.dumps({"state": "finished", "t": 100, "steps": 100}))
-    assert "--steps" in refuse("up", "--resume", str(stopped.path))
+@pytest.mark.parametrize("option", ["--resume", "--dir"])
+@pytest.mark.parametrize(
+    ("ending", "advice"),
+    [({"t": 100}, "--steps above 100"), ({"t": 40, "ended_early": OUT_OF_TIME, "max_time_seconds": 60}, "--max-time")],
+)
+def test_a_finished_run_exits_with_0_and_says_how_to_extend_it(
+    stopped: RunFolder, capsys: pytest.CaptureFixture[str], option: str, ending: dict[str, object], advice: str
+) -> None:
+    (stopped.path / "summary.json").write_text(json.dumps({"state": "finished", "steps": 100, "merges": 7, **ending}))
+    assert run_command(["up", option, str(stopped.path), "--max-time", "60s", "--json"]) == 0
+    told = capsys.readouterr()
+    assert advice in told.err
+    assert json.loads(told.out)["merges"] == 7
+    assert stopped.summary()["t"] == ending["t"]
 
 
 def test_one_folder_has_one_up_at_a_time(refuse: Refuse, stopped: RunFolder) -> None:

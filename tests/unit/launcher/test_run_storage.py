@@ -100,10 +100,23 @@ def test_another_runs_files_are_refused_and_left_untouched() -> None:
     for directory, given, message in cases:
         with pytest.raises(SettingError, match=message):
             start(directory, **given)
-    with pytest.raises(SettingError, match="add `--resume it`"):
-        prepare({"storage": "shared", "learners": 0})
+    with pytest.raises(SettingError, match="holds the run it, not other"):
+        prepare({"run": "other", "storage": "shared", "learners": 0})
     assert {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()} == before
     start("c", storage="empty")
+
+
+def test_the_same_command_continues_a_stored_run_on_another_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    given = {"run": "it", "storage": str(tmp_path / "shared"), "learners": 0, "steps": 50, "seed": 7}
+    for machine in ("first", "second"):
+        (tmp_path / machine).mkdir()
+        monkeypatch.chdir(tmp_path / machine)
+        prepared = prepare(given)
+        prepared.lock.close()
+        assert (prepared.folder.name, prepared.setup.settings.seed) == ("runs/it", 7)
+        assert prepared.fresh == (machine == "first")
 
 
 def test_a_run_moves_by_copying_its_storage_and_never_restarts_silently_without_it() -> None:
