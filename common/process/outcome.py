@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import NamedTuple, ParamSpec, TypeVar
 
-from ..errors import PERMANENT_EXIT_CODES, DilocoError
+from ..errors import PERMANENT_EXIT_CODES, DilocoError, Orphaned, PeerLost, Refused, RunStopped
 from ..files import WRITING, append_lines, write_text
 
 VARIABLE = "DECOUPLED_DILOCO_OUTCOMES"
@@ -31,6 +32,8 @@ SYNCER_STOP_SECONDS = 600.0
 MIN_STOP_SECONDS = 30.0
 EXIT_SECONDS = 5.0
 """A stopping learner gets its notice period and EXIT_SECONDS more, but at least MIN_STOP_SECONDS."""
+_HUB_ERRORS = (PeerLost, Refused, RunStopped, Orphaned)
+"""The errors that come from the hub or the network, so that a traceback would only hide their message."""
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -101,7 +104,10 @@ def is_making_progress(folder: Path) -> bool:
 
 
 def records_errors(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorator that records each DilocoError that `function` raises."""
+    """Decorator that records each DilocoError that `function` raises.
+
+    If an error that the hub has caused ends the script, Python prints it as one line, without a traceback.
+    """
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -109,9 +115,19 @@ def records_errors(function: Callable[P, R]) -> Callable[P, R]:
             return function(*args, **kwargs)
         except DilocoError as error:
             record(Outcome(error.exit_code, str(error), is_error=True))
+            is_hook_installed = getattr(sys.excepthook, "func", None) is _print_uncaught
+            if isinstance(error, _HUB_ERRORS) and not is_hook_installed:
+                sys.excepthook = partial(_print_uncaught, sys.excepthook)
             raise
 
     return call
+
+
+def _print_uncaught(previous: Callable[..., object], kind: type, error: BaseException, traceback: object) -> None:
+    if isinstance(error, _HUB_ERRORS):
+        sys.stderr.write(f"{kind.__name__}: {error}\n")
+    else:
+        previous(kind, error, traceback)
 
 
 def recorded(folder: Path) -> list[Outcome]:

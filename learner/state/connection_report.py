@@ -51,5 +51,5 @@ class ConnectionReport:
             return PeerLost(f"{config.name} cannot join run {config.run}: {self.slow_downlink}")
         return PeerLost(
             f"{config.name} waited {config.join_timeout_seconds:g} s for {self.waits_for} at {config.broker} "
-            f"(run {config.run}); are the broker and the syncer running?"
+            f"(run {config.run}); are the broker and the syncer running? They exit when the run has finished"
         )
