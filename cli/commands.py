@@ -127,7 +127,8 @@ def up(context: click.Context, /, **_options: Any) -> int:
     """Train on this machine, with one process per component.
 
     Starts Redis, the broker, the syncer, the evaluator and the learners, and restarts any that fail. The first Ctrl-C
-    merges the learners' work, saves and exits; the second kills everything. `--resume NAME` continues a stopped run.
+    merges the learners' work, saves and exits; the second kills everything. With --run NAME, the same command starts
+    the run, continues it after an interruption, and exits with code 0 once it has finished.
 
     With a COMMAND, each learner runs that command on its own GPUs. A Hugging Face or Lightning Trainer joins the run
     automatically; any other loop calls join(model, optimizer). {learner} in COMMAND is replaced by the learner's name.
@@ -281,7 +282,7 @@ def _check_invitation(options: dict[str, Any]) -> None:
     from ..recipes.terminal import show_sentences
 
     show_sentences()
-    discover(options["broker"], "", options["join_timeout_seconds"], options["key"])
+    discover(options["broker"], "", options["join_timeout_seconds"], options["key"], options["name"])
 
 
 @group.command(

@@ -38,6 +38,7 @@ MODEL_WARNINGS = LEARNER_WARNINGS | {
     "dataset_size_differs": "The datasets differ in size",
     "duplicate_batches": "Work is duplicated",
     "outlier": "A former learner was an outlier",
+    "rates_differ": "The learners have different learning rates",
     "rows_differ": "The learners have different rows",
     "rows_repeated": "Rows are repeated",
     "short_job": "The job is short",

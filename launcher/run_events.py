@@ -10,6 +10,9 @@ from typing import Any
 from ..common.files import LineTail
 from ..common.run.folder import RunFolder
 
+_DIFFERENCES = ("data_differs", "rows_differ", "rates_differ", "version_differs")
+_WARNINGS = (*_DIFFERENCES, "data_repeated", "rows_repeated", "no_older_checkpoints")
+
 
 class RunEvents:
     """Tracks joins, departures and the end of the run, from new lines in the syncer's and the evaluator's logs.
@@ -55,7 +58,7 @@ class RunEvents:
                 case "left_before_start":
                     self.external_learners.discard(name)
                     notes.append(str(event.get("message")))
-                case "data_differs" | "rows_differ" | "data_repeated" | "rows_repeated" | "no_older_checkpoints":
+                case kind if kind in _WARNINGS:
                     notes.append(f"warning: {event.get('message')}")
                 case "syncer_busy" | "syncer_stalled":
                     notes.append(str(event.get("message")))

@@ -74,5 +74,6 @@ class StepRecorder:
                 awaits_rows,
                 self._checks.optimizers.peak_lr,
                 self.losses.first.checksum if compares_losses else 0,
+                self._checks.optimizers.peak_optimizer,
             )
         )

@@ -32,6 +32,7 @@ Kind = Literal[
     "outlier",
     "quorum",
     "rejected",
+    "version",
     "lost",
     "model",
     "lasting",
@@ -41,6 +42,7 @@ _TITLES: dict[str, tuple[Kind, str]] = {
     "duplicate_batches": ("work_lost", "Work from {} is duplicated"),
     "zero_deltas": ("work_lost", "{} does not change the model"),
     "messages_rejected": ("rejected", "Messages from {} are rejected"),
+    "version_differs": ("version", "A learner has a different version"),
     "outlier": ("outlier", "{} is an outlier"),
 }
 """The alert kind and title for each kind of advice. `blocked` and `tokens_lost` are displayed separately."""

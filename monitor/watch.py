@@ -152,7 +152,8 @@ def _starting(status: RunStatus) -> str:
     trouble = status.trouble
     if trouble:
         return f"{run} has no current status ({trouble})"
-    return f"{run} is {printable(status.metrics.start_wait or 'starting')}"
+    versions = "".join(f" ({alert.message})" for alert in status.alerts if alert.kind == "version")
+    return f"{run} is {printable(status.metrics.start_wait or 'starting')}{versions}"
 
 
 def line(status: RunStatus) -> str:

@@ -64,7 +64,7 @@ def main(
     StopFlag()
     torch.set_num_threads(1)
     try:
-        heartbeat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
+        heartbeat = discover(config.broker, config.run, config.join_timeout_seconds, config.key, config.name)
         task = task_of(heartbeat, data)
         settings = RunSettings.from_map(heartbeat.settings)
         if heartbeat.data_hash and heartbeat.data_hash != task.data.sha256:

@@ -68,7 +68,7 @@ def main(
     # The first optimizer loads further torch modules, which takes a second: do it before joining.
     torch.optim.SGD([torch.zeros(1, dtype=torch.float32, device="cpu")])
     try:
-        heartbeat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
+        heartbeat = discover(config.broker, config.run, config.join_timeout_seconds, config.key, config.name)
         log.info("run_found", run=heartbeat.run)
         work = task_of(heartbeat, data)
         log.info("reading_data", source=display_path(data) if data else "the default data")

@@ -394,6 +394,7 @@ class Syncer:
         """
         self.startup.refuse_outdated(StoredRun())
         seeding = Seeding(leader, read_model)
+        self.transport.on_malformed = lambda topic, error: leader.undecodable(topic, error, self.clock.now())
         seeding.update_status(self.clock.now(), time.monotonic())
         self._announce_start(leader, resumed=False, step=0)
         while seeding.model is None and not leader.ended:

@@ -6,15 +6,17 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import zmq
 
-from ..config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
+from ..config import HEARTBEAT_SECONDS, NAME_PATTERN, SILENT_HEARTBEATS
+from ..errors import Malformed, ProtocolMismatch
 from ..redaction import KeySource, is_invitation
 from .auth_keys import Key
 from .connection_monitor import Refusal
-from .messages import SyncerHeartbeat, heartbeat_topic
-from .sockets import CONTROL_MESSAGES, Address, Context, SubscribeSocket, refusal_of
+from .messages import Hello, SyncerHeartbeat, heartbeat_topic
+from .sockets import CONTROL_MESSAGES, Address, Context, PublishSocket, SubscribeSocket, refusal_of
 
 BATCH = 64
 """Maximum number of heartbeats read from one broker at a time, so that a flood cannot block the caller."""
@@ -52,6 +54,9 @@ class BrokerList:
         }
         for downlink in self.downlinks.values():
             downlink.subscribe(heartbeat_topic(run))
+        self._contexts = contexts
+        self._key = key
+        self._uplinks: dict[Address, PublishSocket] = {}
         self.term = -1
         self.busy_at = -math.inf
         """When a syncer last said that it is reading or writing the model. Timeouts should count from then."""
@@ -63,6 +68,22 @@ class BrokerList:
     def has_leader(self) -> bool:
         """Whether heartbeats still arrive from the syncer that currently serves the run."""
         return time.monotonic() - self._heard_at < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
+
+    def introduce(self, name: str) -> None:
+        """Answer each heartbeat of a different protocol with a Hello, so that its hub can report `name`'s version."""
+
+        def answer(address: Address, topic: bytes, error: Malformed) -> None:
+            run = topic.removeprefix(heartbeat_topic()).removesuffix(b"/").decode("ascii", "replace")
+            if not (isinstance(error, ProtocolMismatch) and NAME_PATTERN.fullmatch(run)):
+                return
+            if address not in self._uplinks:
+                context = self._contexts[address]
+                self._uplinks[address] = PublishSocket(context, address.control_in, hwm_messages=1, key=self._key)
+            hello = Hello(run=run, name=name, incarnation=1, role="observer", fingerprint="", bulk_connected=False)
+            self._uplinks[address].send(hello)
+
+        for address, downlink in self.downlinks.items():
+            downlink.on_malformed = partial(answer, address)
 
     def wait(self, seconds: float) -> None:
         """Block until a message arrives, for at most `seconds`."""
@@ -134,5 +155,5 @@ class BrokerList:
         return all(downlink.refusal is not None or downlink.mismatch for downlink in self.downlinks.values())
 
     def close(self) -> None:
-        for downlink in self.downlinks.values():
-            downlink.close()
+        for connection in (*self.downlinks.values(), *self._uplinks.values()):
+            connection.close()

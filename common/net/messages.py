@@ -34,6 +34,7 @@ from ..schema import (
     matching,
 )
 from ..tensors.fragments import Provenance
+from ..version import __version__
 
 PROTOCOL = 29
 """Version of the wire format, in every header. Both sides must use the same. A new optional field does not raise it."""
@@ -329,6 +330,8 @@ class Hello(Identified, kind="hello"):
     """Whether the sender is willing to upload its weights as the run's initial model."""
     bulk_connected: bool
     """Whether the broker accepts the sender's bulk messages yet, so that its deltas will not be lost silently."""
+    package: ShortText = __version__
+    """The sender's package version, which a syncer of any protocol can read."""
     payload: Payload = b""
 
 
@@ -422,6 +425,8 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """Whether the learner is idle because it has done its part of the shared job, and waits for more."""
     peak_lr: Annotated[float, Meta(ge=0, le=MAX_LR)] = 0.0
     """The highest learning rate of the learner's optimizers so far; 0 = unknown."""
+    optimizer: ShortText = ""
+    """The class name of the optimizer that had `peak_lr`."""
     first_step_seconds: Seconds = 0.0
     mean_step_seconds: Seconds = 0.0
     """The script's own mean time per step, including evaluations, but not the first step (`first_step_seconds`); 0 =

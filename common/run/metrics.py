@@ -227,6 +227,8 @@ class RunMetrics(_StoredMetrics):
     """Seconds for which the next merge has been held up by `waiting_for`, without progress."""
     start_wait: str | None = field(default=None, metadata=WHILE_UP)
     """A message that lists the connected learners while --wait-for delays the start; otherwise empty."""
+    version_differs: str | None = field(default=None, metadata=WHILE_UP)
+    """A warning that names the last learner that was heard with a different protocol; otherwise empty."""
     seeder: str | None = field(default=None, metadata=WHILE_UP)
     """The learner that is uploading the initial model, if any."""
     broker_error: str | None = field(default=None, metadata=WHILE_UP)

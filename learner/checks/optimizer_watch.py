@@ -28,6 +28,8 @@ class OptimizerWatch:
         self._stepped = False
         self.peak_lr = 0.0
         """The highest learning rate of any group in any step so far."""
+        self.peak_optimizer = ""
+        """The class name of the optimizer that had that rate."""
         self.after_step: Callable[[torch.optim.Optimizer], None] | None = None
         """A callback to run right after each optimizer step, while the gradients still exist."""
         self._trained = trained
@@ -93,6 +95,7 @@ class OptimizerWatch:
             rate = group.get("lr")
             if isinstance(rate, int | float) and rate > self.peak_lr:  # reading a tensor would wait for its device
                 self.peak_lr = float(rate)
+                self.peak_optimizer = type(optimizer).__name__
         if self.after_step is not None:
             self.after_step(optimizer)
 

@@ -57,7 +57,7 @@ def connect(
     own = resolve_name(run, name, source, *(("learner",) if initial_model else ("observer", "learner")))
     config = LearnerConfig(broker=address, key=source, run=own["run"], name=own["name"], **more)
     if not config.run or is_invitation(source):  # discovery reports a bad invitation without waiting for the timeout
-        config = replace(config, run=discover(address, "", config.join_timeout_seconds, source).run)
+        config = replace(config, run=discover(address, "", config.join_timeout_seconds, source, config.name).run)
     me = identify(
         config.run,
         config.name,

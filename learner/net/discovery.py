@@ -30,11 +30,11 @@ NAME_CHARACTERS = 40
 
 
 def discover(
-    address: str, run: str = "", timeout_seconds: float = 60.0, key: KeySource | None = None
+    address: str, run: str = "", timeout_seconds: float = 60.0, key: KeySource | None = None, name: str = ""
 ) -> SyncerHeartbeat:
     """Return a heartbeat of `run`, or else of the key's run, or else of the only run on the brokers in `address`.
 
-    Logs what it is waiting for every few seconds.
+    Logs what it is waiting for every few seconds. A syncer of a different protocol is told the version of `name`.
 
     Raises:
         SettingError: There are several runs, or the key belongs to a different run.
@@ -49,6 +49,7 @@ def discover(
     run = run_of(held, run, key)
     check_sockets("looking for a run", len(places), contexts=len(places))
     with contexts_for(places) as contexts, closing(BrokerList(contexts, run, held)) as brokers:
+        brokers.introduce(name or default_name(held))
         heartbeats = _listen(brokers, address, run, timeout_seconds, key)
     if len(heartbeats) > 1:
         raise SettingError(
@@ -92,13 +93,14 @@ def _listen(
     if not heartbeats:
         if is_invitation(key) and not brokers.all_refuse:
             silence = f"run {run} did not answer at {address} within {timeout_seconds:g} s"
-            raise PeerLost("; ".join(filter(None, [silence, problem, _hub_advice(brokers)])))
+            causes = [silence, problem, _hub_advice(brokers), "the hub also exits when the run has finished"]
+            raise PeerLost("; ".join(filter(None, causes)))
         if problem:
             error = Refused if brokers.all_refuse else PeerLost
             raise error(f"{problem}; nothing arrived for {timeout_seconds:g} s")
         raise PeerLost(
             f"no {missing} answered at {address} within {timeout_seconds:g} s; "
-            "are the broker and the syncer running, and is the address right?"
+            "are the broker and the syncer running, and is the address right? They exit when the run has finished"
         )
     return heartbeats
 

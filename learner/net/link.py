@@ -211,6 +211,7 @@ class Link:
         connections: list[BrokerConnection] = [*down.values(), *up.values()]
         poller = zmq.Poller()
         silence = SilenceWatch()
+        introduce_at = 0.0
         stuck_seconds = STUCK_SECONDS + 4 * self.me.layout.parameters / SLOWEST_LOCAL_BYTES_PER_SECOND
         for socket in (*(connection.socket for connection in connections), self._waker.socket):
             poller.register(socket, zmq.POLLIN)
@@ -221,6 +222,9 @@ class Link:
                         poller.poll(BUSY_MS if self.core.busy else POLL_MS)
                         self._waker.clear()
                         self._check_connections(connections, brokers, down[Plane.CONTROL].mismatch)
+                        if down[Plane.CONTROL].mismatch and time.monotonic() >= introduce_at:
+                            introduce_at = time.monotonic() + HEARTBEAT_SECONDS
+                            up[Plane.CONTROL].send(self.me.hello)  # the hub can only read the version, and reports it
                     self._stuck_at = time.monotonic() + stuck_seconds
                     self._receive(down)
                     self._answer_calls()

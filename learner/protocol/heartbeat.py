@@ -218,6 +218,7 @@ class HeartbeatReporter:
             data=self._mailbox.work.report,
             awaits_rows=status.awaits_rows,
             peak_lr=min(status.peak_lr, MAX_LR),
+            optimizer=status.optimizer[:64],
             first_step_seconds=_seconds(times.first_step_seconds),
             mean_step_seconds=_seconds(times.mean_step_seconds),
             batch_share=times.batch_share,

@@ -128,6 +128,7 @@ class TrainingStatus(NamedTuple):
     awaits_rows: bool = False
     peak_lr: float = 0.0
     first_losses: int = 0
+    optimizer: str = ""
 
 
 class Boundary(NamedTuple):

@@ -69,6 +69,7 @@ from .exclusion import LossScreen, is_training_loss
 from .fragment_store import FragmentStore
 from .heartbeats import UrgentState
 from .leader import Leader, SyncerPhase
+from .rate_check import RateCheck, describe_rates
 from .row_check import RowCheck
 from .start_gate import describe_datasets, differ_in_rows, leading_hello, shared_job_of, site_of
 from .time_limit import TimeLimit
@@ -119,6 +120,7 @@ class SyncerCore:
         the first evaluation."""
         self._screen = LossScreen(has_keys=config.key is not None)
         self._row_check = RowCheck()
+        self._rate_check = RateCheck()
         self._data_notices = DataNotices()
         self._lowest_evaluation: Evaluation | None = None
         """The best evaluation so far. It is logged, because marking the best model may wait for a checkpoint."""
@@ -306,6 +308,8 @@ class SyncerCore:
         if job is not None and self.settings.shares_job:
             job = job.replace(start_fraction=start_fraction, start_delay=provenance.start_delay)
             self.rounds.share_job(self.steps, count, job, site=site_of(hellos[0]))
+            starters = [hello.who for hello in hellos if hello.shared_data]
+            self._rate_check = RateCheck(starters, self.rounds.clock.t, self.steps)
             message = job.describe(count)
         else:
             passes_per_step = script.epochs_per_step * (count if leading.shared_data else 1)
@@ -385,6 +389,8 @@ class SyncerCore:
             self.loss_should_fall = is_training_loss(self._lowest_evaluation.loss, self.rounds.members.live())
         if self.loss_should_fall is not False:
             self._screen.report(member, self.rounds.members.by_name, self.rounds.clock.cycle_seconds, now)
+        if higher := self._rate_check.check(heartbeat, self.rounds.clock.t):
+            self.leader.warn_about_model("rates_differ", describe_rates(heartbeat, higher), learner=member.name)
         if heartbeat.term == self.leader.term and self.store.differs(heartbeat):
             self._reset(member, "its copy of the public model differs from the run's", now)
 
@@ -457,10 +463,9 @@ class SyncerCore:
     # --- rejections --------------------------------------------------------------------------------------------------
     def undecodable(self, topic: bytes, error: Malformed, now: float) -> None:
         """Reject an undecodable message, identifying the sender by its topic."""
+        self.leader.undecodable(topic, error, now)
         name, kind = sender_from_topic(topic)
-        detail = str(error)[:200]
-        self.actions.append(Rejected(name, error.reason, {"message": kind, "detail": detail}))
-        self._count_rejection((name, None), kind, error.reason, detail, now)
+        self._count_rejection((name, None), kind, error.reason, str(error)[:200], now)
 
     def _count_rejection(self, who: tuple[str, int | None], kind: str, reason: str, detail: str, now: float) -> None:
         """Count a rejection against a member, and reset it after too many invalid deltas in a row."""

@@ -12,10 +12,12 @@ from enum import Enum
 from typing import Any, Literal
 
 from ...common.config import HEARTBEAT_SECONDS, SyncerConfig
-from ...common.errors import DilocoError, Malformed, Superseded
+from ...common.errors import DilocoError, Malformed, ProtocolMismatch, Superseded
+from ...common.net.frames import Version
 from ...common.net.messages import (
     Hello,
     Identified,
+    LearnerHeartbeat,
     Message,
     Notice,
     NoticeKind,
@@ -29,6 +31,7 @@ from ...common.net.transfer import receipt_for
 from ...common.printable import printable
 from ...common.tensors.fragments import Plan
 from ..guard import Guard
+from ..rejections import sender_from_topic
 from ..status.tracker import StatusTracker
 from .actions import (
     Actions,
@@ -176,6 +179,13 @@ class Leader:
         self.actions.append(Rejected(name, error.reason, about))
         if isinstance(message, Hello) and message.run == self.config.settings.run:
             self.welcome(message.who, Reply("refused", f"your model cannot be read: {error}"))
+
+    def undecodable(self, topic: bytes, error: Malformed, now: float) -> None:
+        """Report an undecodable message, identifying the sender by its topic."""
+        name, kind = sender_from_topic(topic)
+        self.actions.append(Rejected(name, error.reason, {"message": kind, "detail": str(error)[:200]}))
+        if isinstance(error, ProtocolMismatch) and kind in (Hello.KIND, LearnerHeartbeat.KIND):
+            self.status.on_other_version(name, Version(error.protocol, error.package), now)
 
     def address(self, who: Who) -> dict[str, Any]:
         """Return the header fields of a message to one learner."""

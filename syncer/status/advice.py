@@ -17,6 +17,7 @@ from ...common.run.metrics import LearnerMetrics, RunMetrics
 
 Kind = Literal[
     "blocked",
+    "version_differs",
     "work_lost",
     "messages_rejected",
     "outlier",
@@ -74,6 +75,7 @@ def advise(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> list[Advice]:
     """
     found = [
         Advice("blocked", "", _why_blocked(run, learners)),
+        Advice("version_differs", "", "" if run.is_over else run.version_differs or ""),
         Advice("tokens_lost", "", _main_loss(run)),
     ]
     for learner in learners:

@@ -12,6 +12,7 @@ import msgspec
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
 from ...common.data.plan import FEW_CYCLES
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed
+from ...common.net.frames import OWN_VERSION, Version
 from ...common.net.messages import Delta, Goodbye, LearnerHeartbeat, Metrics, Who
 from ...common.run import stored
 from ...common.run.metrics import FORGOTTEN, LearnerMetrics, LoggedValue, RunMetrics, Status
@@ -39,6 +40,8 @@ ECHO_SECONDS = SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 """The status reports a broker error if none of the syncer's own heartbeats has come back through it for this long."""
 RECENT_LOSS_SECONDS = 30.0
 """A checkpoint's training loss is the mean over the learners whose latest heartbeat is at most this old."""
+VERSION_SECONDS = 30.0
+"""A learner with a different protocol is reported for this long after its last message."""
 
 
 class SyncerState(NamedTuple):
@@ -102,6 +105,8 @@ class StatusTracker:
         """When the syncer's own heartbeat last returned through the broker."""
         self.sums = MetricsTracker(parameters=0, steps_between=1.0)
         self.rejections = Rejections()
+        self._other_version = ""
+        self._other_version_at = 0.0
         self.lost_causes = LostTokenCauses()
         self.duplicates = DuplicateWork()
         self.outliers = OutlierMonitor()
@@ -145,6 +150,11 @@ class StatusTracker:
 
     def on_accepted(self, who: Who, kind: str) -> None:
         self.rejections.accepted(who, kind)
+
+    def on_other_version(self, name: str, version: Version, now: float) -> None:
+        remedy = "install the same version everywhere"
+        self._other_version = f"{name} has {version}, but this hub has decoupled-diloco {OWN_VERSION}; {remedy}"
+        self._other_version_at = now
 
     def on_rejected(self, who: Who, kind: str, reason: str, now: float) -> None:
         self.rejections.rejected(who, kind, reason, now)
@@ -233,6 +243,8 @@ class StatusTracker:
                 self._shares.update(learners, rounds.clock.schedule.H, _cycle(rounds), now)
         waiting_seconds = self._wait.update(waiting_for, progress, real)
         run = replace(run, **about_hub, waiting_for=waiting_for, waiting_seconds=round(waiting_seconds, 1))
+        is_recent = now - self._other_version_at < VERSION_SECONDS
+        run = replace(run, version_differs=self._other_version if is_recent else "")
         advice = advise(run, learners)
         for each in advice:
             # The last deltas of a run may well be zero, because its learning rate has decayed.

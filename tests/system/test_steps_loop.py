@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import steps_script
 from decoupled_diloco.common.run.folder import RunFolder
-from run import Process
+from run import DILOCO, Process
 from steps_script import ROWS, trained
 from transport import free_port
 from waiting import wait_for
@@ -40,6 +40,71 @@ def test_the_loop_ends_with_the_final_model_when_the_data_does(tmp_path: Path) -
     assert len(trained(tmp_path)) <= 1.03 * ROWS
     assert len(list(tmp_path.glob("final-*"))) == 2
     assert "work_discarded" not in up.output
+
+
+def test_the_hub_warns_about_different_learning_rates(tmp_path: Path) -> None:
+    script = (
+        "import decoupled_diloco as d, os, time, torch\n"
+        "model = torch.nn.Linear(4, 4)\n"
+        "optimizer = torch.optim.SGD(model.parameters(), lr=0.1 ** int(os.environ['DILOCO_COPY']))\n"
+        "with d.join(model, optimizer, job=d.Job(steps=10**6)) as session:\n"
+        "    while True:\n"
+        "        model(torch.rand(4)).square().sum().backward(); optimizer.step(); optimizer.zero_grad()\n"
+        "        session.step(tokens=1); time.sleep(0.02)"
+    )
+    folder = RunFolder(tmp_path / "runs/it")
+    with Process(tmp_path, *UP, f"--broker-port={free_port()}", "--", sys.executable, "-c", script) as up:
+        up.wait_for_output("warning: the learning rate of")
+        assert up.interrupt(60) == 130
+    warning = folder.summary()["warnings"]["rates_differ"]
+    assert "learner-2 has peaked at 0.01 so far, but that of learner-1 at 0.1;" in warning
+
+
+def test_one_command_starts_continues_and_ends_a_run(tmp_path: Path) -> None:
+    up = (*UP, "--learners=1", f"--broker-port={free_port()}", "--", *command("long"))
+    folder = RunFolder(tmp_path / "runs/it")
+    for has_started in (folder.run_map, folder.has_merged):
+        with Process(tmp_path, *up) as killed:
+            wait_for(has_started, "the hub has got this far", 120)
+            killed.child.kill()
+        wait_for(lambda: not folder.is_served(), "its syncer is gone")
+    with Process(tmp_path, *up, "--another-argument") as changed:
+        assert changed.wait() == 2
+        assert "different command" in changed.error_message
+    with Process(tmp_path, *up) as continued:
+        continued.wait_for_output("it running step")
+        assert continued.output.startswith("resuming run it")
+        with Process(tmp_path, "stop", "it") as stop:
+            assert stop.wait() == 0, stop.output
+        assert continued.wait(200) == 0, continued.output[-3000:]
+    model = folder.model.read_bytes()
+    with Process(tmp_path, *up) as repeated:
+        assert repeated.wait() == 0
+        assert "has already finished" in repeated.output
+    assert folder.model.read_bytes() == model
+
+
+@pytest.mark.parametrize("launcher", [(), (*DILOCO, "learner", "--")], ids=["directly", "diloco learner"])
+def test_a_script_that_finds_no_hub_prints_no_traceback(tmp_path: Path, launcher: tuple[str, ...]) -> None:
+    variables = {"DILOCO_BROKER": f"tcp://127.0.0.1:{free_port()}", "DILOCO_JOIN_TIMEOUT_SECONDS": "1"}
+    words = [*launcher, *command("long")]
+    late = subprocess.run(words, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True, check=False)
+    assert late.returncode == (3 if launcher else 1)
+    assert "Traceback" not in late.stderr
+    assert "the run has finished" in late.stderr.splitlines()[-1]
+
+
+def test_a_script_that_survives_a_missing_hub_keeps_the_tracebacks_of_its_own_errors() -> None:
+    script = (
+        "import contextlib, decoupled_diloco as d, torch\n"
+        "with contextlib.suppress(d.PeerLost):\n"
+        f"    d.join(torch.nn.Linear(2, 2), None, address='tcp://127.0.0.1:{free_port()}')\n"
+        "1 / 0"
+    )
+    variables = os.environ | {"DILOCO_JOIN_TIMEOUT_SECONDS": "1"}
+    failed = subprocess.run([sys.executable, "-c", script], env=variables, capture_output=True, text=True, check=False)
+    assert "Traceback" in failed.stderr
+    assert failed.stderr.endswith("ZeroDivisionError: division by zero\n")
 
 
 def test_a_preempted_script_checkpoints_and_saves_no_final_model(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from typing import Any
 import msgpack
 import pytest
 import zmq
+from decoupled_diloco import join
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import Orphaned, ProtocolMismatch, Refused
@@ -24,14 +25,19 @@ from decoupled_diloco.common.net.auth_keys import Key, Role, new_key
 from decoupled_diloco.common.net.frames import decode, encode
 from decoupled_diloco.common.net.messages import PROTOCOL, SyncerHeartbeat
 from decoupled_diloco.common.version import __version__
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.monitor.doctor.diagnose import diagnose
+from decoupled_diloco.monitor.read_status import RunSource
 from decoupled_diloco.monitor.stop_run import stop_run
+from decoupled_diloco.monitor.watch import line
 from facts import assert_mentions, raises_with
 from link_trainer import Model, in_thread, trainer
 from logged import logged
 from manual_syncer import ManualSyncer, settings
 from session_mailbox import mailbox_of
+from syncer_run import syncer_run
+from torch import nn
 from transport import context, free_port
 from waiting import wait_for, with_growing_timeout
 
@@ -129,6 +135,50 @@ def test_a_learner_of_any_version_can_read_the_syncers(hub: Hub) -> None:
     own = SyncerHeartbeat(run="r", term=1, state="waiting", t=0, steps=0, step_seconds=0, syncer=1, package="1.2")
     with hub.repeating(encode(own), 1, "syncer"):
         assert version_in(hub.first_header(b"_/heartbeat/r/", 2)) == f"1.2 (protocol {PROTOCOL})"
+
+
+@pytest.mark.parametrize("run", ["r", ""], ids=["joining", "looking for a run"])
+def test_a_syncer_of_any_version_can_read_the_learners(hub: Hub, run: str) -> None:
+    key = hub.keys.get("learner")
+
+    def attempt(seconds: float) -> None:
+        if run:
+            trainer(hub.address, key=key, join_timeout_seconds=seconds)
+        else:
+            discover(hub.address, "", seconds, key, "me")
+
+    def check(seconds: float) -> None:
+        with hub.socket(zmq.SUB, 2, "syncer") as socket:
+            socket.subscribe(b"r/hello/")
+            with pytest.raises(Refused):
+                attempt(seconds)
+            assert socket.poll(1000)
+            topic, header, _ = socket.recv_multipart()
+        assert (topic, version_in(msgpack.unpackb(header))) == (b"r/hello/me/", OWN)
+
+    with hub.syncer(NEWER):
+        with_growing_timeout(check)
+
+
+@pytest.mark.parametrize("has_model", [False, True], ids=["starting", "running"])
+def test_the_hub_names_the_versions_of_other_learners(tmp_path: Path, has_model: bool) -> None:
+    redis = EmbeddedRedis(tmp_path / "redis")
+    redis.start()
+    with ExitStack() as stack:
+        stack.callback(redis.stop)
+        run = stack.enter_context(syncer_run(tmp_path, redis.url, fragments=2, overlap=1))
+        if has_model:
+            stack.enter_context(join(nn.Linear(4, 4), None, address=run.address, name="own"))
+        hub = Hub(run.address, {}, stack.enter_context(context()))
+        source = RunSource("run", redis.url)
+
+        def check(kind: bytes, header: dict[str, Any], version: str) -> None:
+            with hub.repeating([b"run/" + kind + b"/other/", msgpack.packb(header)], 1, "learner"):
+                expected = f"other has {version}, but this hub has decoupled-diloco {OWN}"
+                wait_for(lambda: expected in line(source.read()), "the status line names both versions")
+
+        check(b"hello", NEWER, version_in(NEWER))
+        check(b"learner_heartbeat", {"protocol": PROTOCOL - 1}, f"protocol {PROTOCOL - 1}")
 
 
 def test_a_key_file_of_any_version_can_be_read(tmp_path: Path) -> None:

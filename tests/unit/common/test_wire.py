@@ -129,6 +129,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "host": text(255),
     "hardware": st.builds(Hardware, text(16), text(16), st.integers(1, ALL_CORES)),
     "peak_lr": st.floats(0, 1),
+    "optimizer": text(64),
     "first_step_seconds": SECONDS,
     "mean_step_seconds": SECONDS,
     "pid": st.integers(0, 2**31),
