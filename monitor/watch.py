@@ -228,7 +228,7 @@ def efficiency_rows(status: RunStatus) -> Iterator[tuple[str, str]]:
         yield "tokens", f"{trained:,} ({', '.join(shares)})"
         distinct = results["distinct_rows"]
         passes = results.get("passes") or 0
-        planned = f" ({passes:.3g} passes give {1 / passes:.0%})" if passes > 1.05 else ""
+        planned = f" ({1 / passes:.0%} is right for {passes:.3g} passes)" if passes > 1.05 else ""
         yield "distinct rows", "unknown" if distinct is None else f"at most {distinct:.0%}{planned}"
     if main_loss := status.main_loss:
         yield "lost work", main_loss
