@@ -7,6 +7,9 @@ reports the optimizer step that has happened since, and decides whether to end t
         for batch in loader:    local weights, and this learner's rows until the run has completed the epoch
             ...
         validate(model)         global weights; in the last epoch, the final ones
+
+Scripts compute rates and table indices from a batch's index, so a pass also ends after `len(loader)` batches. A learner
+that takes more steps than its peers would then get ever further ahead of the run, so it takes larger batches instead.
 """
 
 from __future__ import annotations
@@ -46,6 +49,12 @@ log = get_logger("learner")
 
 CHECKED_STEPS = 8
 """One of this many first steps must have the declared accumulation. Others may differ, as after a skipped step."""
+CATCH_UP_STEPS = 50
+"""A learner that is ahead sizes its batches for the run to catch up within an epoch, or this many steps if more."""
+SPARE_STEPS = 2
+"""It aims to have this many steps left when the job is done, because shares are rounded and reports are late."""
+NEGLIGIBLE_FRACTION = 0.01
+"""If more of the job than this is left after the script's last batch, as after an outage, the learner keeps going."""
 
 
 @outcome.records_errors
@@ -252,10 +261,12 @@ class _RunLoop(EpochLoop):
         self._steps_per_epoch = job.steps_per_epoch
         self._steps_to_limit = training.script_steps - resumed_epochs * job.steps_per_epoch
         """The steps until the script's own counter reaches its end. That counts those that a scaler skips too."""
+        self._epoch_batches = len(loader)
         self._accumulation = min(job.accumulation, len(loader))
         self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        self._index: int | None = None
-        """The current epoch, counting from 0, or None before the loop."""
+        self._has_begun = False
+        self._index = 0
+        """The current epoch, counting from 0."""
         self._versions = self.session.adapter.versions
         """The versions of the global weights that the script has seen last."""
         self._checksums = self._checksum_weights()
@@ -290,8 +301,9 @@ class _RunLoop(EpochLoop):
 
     # --- epochs ------------------------------------------------------------------------------------------------------
     def __iter__(self) -> Iterator[int]:
-        if self._index is not None:
+        if self._has_begun:
             _fail("a run covers one loop over epochs; start a separate run for each stage or fold")
+        self._has_begun = True
         if self._have_weights_changed():
             _fail(_LOADED_AFTER_JOIN)
         last = len(self._numbers) - 1
@@ -315,7 +327,7 @@ class _RunLoop(EpochLoop):
         try:
             if error is None:
                 self._finish()
-            elif isinstance(error, StopIteration | IndexError | ZeroDivisionError):
+            elif isinstance(error, StopIteration):
                 add_note(error, _COUNTED_BATCHES)
         except BaseException as failure:
             error = failure
@@ -333,16 +345,33 @@ class _RunLoop(EpochLoop):
         self._training.cleanup.close()
         self._training.exit_if_preempted()
 
-    def _is_epoch_over(self, *, ahead: int = 0) -> bool:
-        """Whether the run will have completed this epoch after `ahead` more steps. The last one ends with the run."""
-        assert self._index is not None  # noqa: S101
+    def _is_epoch_over(self, batches: int) -> bool:
+        """Whether to end the pass after `batches` batches and a step. The run's end usually ends the last one first."""
+        run_step = self._training.script_step
+        script_steps = self._training.script_steps
+        own_step = self._own_step(batches)
         if self._index == len(self._numbers) - 1:
-            return False
-        epochs_past_end = (self._training.script_step + ahead) // self._steps_per_epoch - self._index - 1
+            is_last_own_step = 0 <= own_step - script_steps < 1
+            return is_last_own_step and script_steps - run_step <= max(SPARE_STEPS, NEGLIGIBLE_FRACTION * script_steps)
+        is_run_stretched = not self.session.adapter.shares_job and self.session.progress.steps > script_steps
+        if batches >= self._epoch_batches and not is_run_stretched:
+            return True
         # Validating the same weights again would look like a plateau. But waiting for a merge must not leave the
         # epoch's number, on which a schedule may depend, ever further behind the run.
         has_new_weights = self.session.adapter.versions != self._versions
+        epochs_past_end = run_step // self._steps_per_epoch - self._index - 1
         return epochs_past_end >= (0 if has_new_weights else 1)
+
+    def _own_step(self, batches: int) -> float:
+        """Return the step that the script would derive from the epoch's number and the pass's `batches`."""
+        return self._index * self._steps_per_epoch + batches * self._steps_per_epoch / self._epoch_batches
+
+    def _scale_rows(self, batches: int) -> None:
+        """Enlarge the next batches if this learner is ahead of the run: by a tenth if by 10 of the next 100 steps."""
+        own_step = self._own_step(batches)
+        lead = own_step + SPARE_STEPS - self._training.script_step
+        horizon = min(max(CATCH_UP_STEPS, self._steps_per_epoch), self._training.script_steps - own_step)
+        self._training.sizer.row_scale = 1 + max(0.0, lead) / max(1.0, horizon)
 
     # --- passes over the loader --------------------------------------------------------------------------------------
     def _read(self, read_share: Callable[[], Iterator[Any]]) -> Iterator[Any]:
@@ -369,9 +398,11 @@ class _RunLoop(EpochLoop):
 
     def _train(self, read_share: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Yield batches until an optimizer step ends the epoch. There is always one, since scripts divide by them."""
+        batches = 0
         while True:
             has_stepped = False
             for batch in read_share():
+                batches += 1
                 self._step.newest_batches.append(batch)
                 self._step.batches += 1
                 self._step.tokens += count_tokens(batch)
@@ -386,16 +417,14 @@ class _RunLoop(EpochLoop):
                     self._step.batches = self._accumulation
                 self._may_train = False
                 self._report_step()
-                if not self._training.active or self._is_epoch_over():
+                if not self._training.active or self._is_epoch_over(batches):
                     return
+                self._scale_rows(batches)
                 if has_skipped_ahead:
                     break
             if not has_stepped:  # the script has evaluated on its loader
                 if not self.session.local_steps and self._have_weights_changed():
                     _fail(_NO_STEPS)
-                return
-            # If this learner has read a whole epoch by itself, the run's estimate of that may be short by a step.
-            if not self._step.batches and self._is_epoch_over(ahead=1):
                 return
 
     def _end_pass(self) -> None:
@@ -531,8 +560,8 @@ _STEP_OUTSIDE = (
     "docs/train/training-loop.md#loop-over-steps"
 )
 _COUNTED_BATCHES = (
-    "In a run, an epoch can have fewer or more batches than len(loader). If the script relies on their number, read "
-    "them with `for batch in itertools.islice(loader, len(loader))`"
+    "In a run, an epoch can have fewer batches than len(loader). If the script calls next() for each of them, use "
+    "`for batch in loader` instead"
 )
 _NO_STEPS = (
     "the weights changed during a whole pass over the loader, but no torch optimizer stepped, so the run cannot tell "

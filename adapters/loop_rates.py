@@ -79,14 +79,16 @@ class LoopRates:
 
     def end_whole_step(self) -> None:
         """Note how the script has stepped its schedulers during an optimizer step with the usual number of batches."""
-        # Scripts may stop stepping a scheduler at its end, which a fast learner passes.
+        # A fast learner may have more steps than the scheduler, which some scripts then stop stepping.
         is_past_own_end = self._training.session.local_steps + 1 >= self._training.script_steps
         for optimizer, schedule in list(self._schedules.items()):
             steps = schedule.scheduler.last_epoch - schedule.position_before_step
             if schedule.steps_per_update is None:
                 schedule.steps_per_update = steps
                 self._match_run(schedule)
-            elif steps != schedule.steps_per_update and not is_past_own_end:
+                continue
+            was_set_by_run = schedule.steps_per_update > 0 or self._is_late
+            if was_set_by_run and steps != schedule.steps_per_update and not is_past_own_end:
                 del self._schedules[optimizer]
                 self._training.unfollow(schedule.scheduler, _IRREGULAR)
 
@@ -97,7 +99,8 @@ class LoopRates:
                 raise SettingError(_RESTORED.format(schedule.first_position))
             self._training.follow(scheduler, period=1 / schedule.steps_per_update)
             return
-        for _ in range(schedule.first_position + self._missed_epochs - scheduler.last_epoch):
+        has_jumped_to_epoch = scheduler.last_epoch > schedule.first_position + 1  # as with `scheduler.step(epoch)`
+        for _ in range(0 if has_jumped_to_epoch else self._missed_epochs):
             scheduler.step()
 
     def _scale_rates(self, optimizer: Any, *_: object) -> None:
@@ -127,8 +130,9 @@ def _has_position(scheduler: Any) -> bool:
 
 
 _STARTS_OVER = (
-    "this learner begins at epoch {}, where the run is. What the script keeps between epochs starts over, so its next "
-    '"best" checkpoint may replace a better one, and early stopping counts from here'
+    "this learner begins at epoch {}, where the run is, and assumes that a scheduler was stepped in every earlier one. "
+    'What the script keeps between epochs starts over, so its next "best" checkpoint may replace a better one, and '
+    "early stopping counts from here"
 )
 _LOCAL_RATE = (
     'this learner began at epoch {}, and the run cannot set its learning rate. Like its "best" checkpoint, that starts '

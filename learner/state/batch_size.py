@@ -34,12 +34,14 @@ class BatchSizer:
         accumulation: The micro-batches in a step of the script alone.
         mean_accumulation: Their mean over an epoch, which is lower if each epoch ends with a short step.
         batch_norms: The model's batch norm layers.
+        row_scale: Multiplies the rows of the learner's share, to keep a fast learner within the script's steps.
     """
 
     def __init__(self, accumulation: int = 1) -> None:
         self.accumulation = accumulation
         self.mean_accumulation: float = accumulation
         self.batch_norms: Sequence[nn.Module] = ()
+        self.row_scale = 1.0
         self._job: SharedJob | None = None
         self._share: JobShare | None = None
         self._micro_batches: int | None = None
@@ -129,7 +131,7 @@ class BatchSizer:
             return whole
 
         def error(rows: int) -> float:
-            return abs(math.log(rows / max(1.0, fraction * self._mean_rows)))
+            return abs(math.log(rows / max(1.0, self.row_scale * fraction * self._mean_rows)))
 
         usable = self._usable_rows()
         best = min(usable, key=error)

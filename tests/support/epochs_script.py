@@ -1,6 +1,7 @@
 """An ordinary script with accumulation and a schedule per step, which records what it trains on.
 
-Arguments: the framework (torch, accelerate or fabric), and any of the traits `killed`, `slow`, `late` and `workers`.
+Arguments: the framework (torch, accelerate or fabric), and any of the traits `killed`, `slow`, `lagging`, `late` and
+`workers`. A lagging learner takes twice as long for a step of any size, as a slower GPU would.
 """
 
 from __future__ import annotations
@@ -67,7 +68,8 @@ def main(framework: str, *traits: str) -> None:
     def loss_of(rows: torch.Tensor, epoch: int) -> torch.Tensor:
         with Path(f"batches-{os.getpid()}").open("a") as log:
             print(json.dumps({"rows": rows.tolist(), "epoch": epoch, "lr": optimizer.param_groups[0]["lr"]}), file=log)
-        time.sleep(row_seconds * len(rows))
+        fixed_rows = BATCH if is_second else BATCH / 2
+        time.sleep(row_seconds * (fixed_rows if "lagging" in traits else len(rows)))
         return torch.nn.functional.mse_loss(model(rows[:, None] / ROWS), torch.ones(len(rows), 1))
 
     def train(epoch: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from collections import Counter
 from itertools import groupby
 from pathlib import Path
 from statistics import mode
@@ -41,12 +42,14 @@ def check_job(place: Path, *, finishers: int) -> list[list[dict[str, Any]]]:
     for log in logs:
         epochs = [epoch for epoch, _ in groupby(batch["epoch"] for batch in log)]
         assert epochs == list(range(epochs[0], epochs[-1] + 1))
+        assert max(Counter(batch["epoch"] for batch in log).values()) <= ROWS / BATCH, "at most len(loader) batches"
     finished = [log for log in logs if log[-1]["epoch"] == EPOCHS - 1]
     assert len(finished) == finishers
     for log in finished:
         assert log[-1]["lr"] < 0.03 * 0.1
         first_of_last_epoch = next(batch for batch in log if batch["epoch"] == EPOCHS - 1)
-        assert first_of_last_epoch["lr"] == pytest.approx(0.1 / EPOCHS, abs=0.005)
+        epochs_left = first_of_last_epoch["lr"] / 0.1 * EPOCHS
+        assert 0.8 <= epochs_left <= 1.6, "a fast learner may be up to about half an epoch ahead"
     finals = [json.loads(file.read_text()) for file in place.glob("final-*")]
     assert finals == [finals[0]] * finishers, "the last validation sees the same final weights everywhere"
     return logs
@@ -74,7 +77,7 @@ def test_two_learners_keep_the_accumulation_and_divide_the_rows(tmp_path: Path, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trait", ["killed", "slow"])
+@pytest.mark.parametrize("trait", ["killed", "slow", "lagging"])
 def test_the_job_survives_a_killed_or_slow_learner(tmp_path: Path, trait: str) -> None:
     with start(tmp_path, *command("torch", trait)) as up:
         assert up.wait(RUN_SECONDS) == 0, up.output

@@ -40,6 +40,7 @@ class Script:
         self.loader: Any = DataLoader(range(ROWS), batch, shuffle=True, **options)  # type: ignore[arg-type]
         self.rows: list[int] = []
         self.rates: list[float] = []
+        self.epoch_ends: list[int] = []
 
     def join(self, run: SyncerRun | None, scheduler: Any = None, **options: Any) -> EpochLoop:
         address = run and run.address
@@ -65,6 +66,7 @@ class Script:
         for index, rows in enumerate(self.loader, 1):
             self.train_batch(rows, steps=index % accumulation == 0)
             after_step()
+        self.epoch_ends.append(len(self.rates))
 
     @property
     def weights(self) -> Tensor:
@@ -155,6 +157,8 @@ def test_a_late_learner_begins_at_the_runs_epoch_and_rate(run: SyncerRun, events
     alone, _ = train_with(scheduler, None)
     assert numbers == [1, 2]
     expected = alone.rates[-len(script.rates) :]
+    if scheduler == "per epoch":  # an epoch may end a few steps late, because it waits for a merge
+        expected = [RATE / 2 if step < script.epoch_ends[0] else RATE / 4 for step in range(len(script.rates))]
     warm_up = [0, *(min(1, step / 20) for step in range(2, len(expected) + 1))]
     assert script.rates == pytest.approx([rate * factor for rate, factor in zip(expected, warm_up, strict=True)])
     assert '"best" checkpoint' in events("joined_in_mid_run")[0]["message"]
