@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
@@ -387,7 +388,10 @@ def _planned_distinct_share(rounds: Rounds) -> float:
     if rounds.shared is None:
         passes = rounds.clock.t * rounds.clock.pacing.passes_per_step
     else:
-        passes = rounds.shared.passes if rounds.shared.job.has_epochs else 0.0
+        # The hashes can be a heartbeat ahead of the count of passes, which matters if an epoch takes only seconds.
+        uncounted_steps = HEARTBEAT_SECONDS / (rounds.step_seconds or math.inf)
+        uncounted_passes = rounds.shared.job.epochs * uncounted_steps / rounds.settings.steps
+        passes = rounds.shared.passes + uncounted_passes if rounds.shared.job.has_epochs else 0.0
     # Leases are contiguous, so one learner may be in the second pass while another is still in the first.
     counts = rounds.scheduler.counts
     return min(1 / max(1.0, passes), 1 - counts.repeated_rows / max(1, counts.rows))
