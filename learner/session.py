@@ -257,6 +257,7 @@ def join(
         local_model = LocalModel(model, joined.plan, tensors.masters)
         session = Session(link, joined, local_model, optimizer, lockstep=lockstep, sigterm=sigterm)
     session.adapter.feed.has_fixed_name = has_fixed_name
+    session._checks.looks_for_copies = joined.t > 0  # noqa: SLF001
     open_sessions.add(session, session._abandon, model, target)  # noqa: SLF001
     if mesh is None or mesh.rank == 0:
         _report_weights(session, joined, loaded, all_entries)

@@ -78,7 +78,8 @@ class StepChecks:
         self._learner = learner
         self._trained = trained
         self._adoption = adoption
-        self._in_mid_run = in_mid_run
+        self.looks_for_copies = False
+        """Set by join() in mid-run. The simulator leaves it off, because its learners' models share one process."""
         self._in_mesh = in_mesh()
         self._model = ModelCheck(local_model.model, entries)
         self._static = StaticTensorWatch(local_model)
@@ -137,7 +138,7 @@ class StepChecks:
 
     def check_model_copies(self) -> None:
         """Warn if this learner has joined in mid-run, and a copy of its model was left behind. Call it before steps."""
-        if self._in_mid_run and self._adoption is not None and self._adoption.has_stale_copy():
+        if self.looks_for_copies and self._adoption is not None and self._adoption.has_stale_copy():
             self._warn("stale_model_copy", _STALE_COPY)
 
     def _check_copies(self) -> None:
