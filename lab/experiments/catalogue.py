@@ -107,7 +107,7 @@ def _unequal(name: str) -> Suite:
 
 
 def _wan(name: str) -> Suite:
-    """Equal wall time. A step takes one virtual second, and the thin uplink carries about half of the fragments."""
+    """Equal wall time. A step takes one virtual second, and either thin link needs a sync interval of over 40."""
     base = Cell(name="2 near", method="decoupled", steps=T, task=replace(SMALL, inner_lr=0.012), equal_time=True)
     near = replace(base, name="4 near", learners=4)
     far = replace(near, name="2 near, 2 far", cluster={"machines": "3:rtt_ms=8000 4:rtt_ms=8000"})
@@ -115,7 +115,8 @@ def _wan(name: str) -> Suite:
     thirds = {
         "3x slower": "slowdown=3",
         "10x slower": "slowdown=10",
-        "thin": "up_mbit=0.004",
+        "thin uplink": "up_mbit=0.004",
+        "thin downlink": "down_mbit=0.008",
         "preempted": "life_steps=100",
     }
     added = [
@@ -132,7 +133,7 @@ def _wan(name: str) -> Suite:
             *(Contrast(cell=cell.name, against=base.name, within=0.003, equal="neither") for cell in added),
         ),
         seeds=8,
-        first_seed=200,
+        first_seed=300,
         tunes=False,
         columns=("virtual_seconds", "useful_share"),
         core_hours=0.3,

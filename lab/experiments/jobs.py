@@ -86,6 +86,8 @@ class TrainingJob:
     """The number of passes over the data in `steps`."""
     link_mbit: float = 0.0
     """The rate of each learner's link in Mbit/s, if the job is shared; 0 = no limit."""
+    machines: str = ""
+    """The learners that have another link, in the format of `diloco plan --machines`."""
 
     def rate(self, fraction: float) -> float:
         return self.lr * self.schedule(fraction)
@@ -339,4 +341,6 @@ JOBS |= {
     "pretraining-muon-wide": replace(_PRETRAINING, problem=partial(_pretraining, width=256), steps=600),
     # This link just carries H = 24 if each learner keeps the whole batch.
     "pretraining-muon-slow-link": replace(_PRETRAINING, link_mbit=0.0105),
+    # With three learners, this uplink needs an H of about 80.
+    "pretraining-muon-thin-uplink": replace(_PRETRAINING, machines="2:up_mbit=0.005"),
 }

@@ -24,6 +24,7 @@ from decoupled_diloco.learner.data.row_division import row_limit_of
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.state.identity import Identity, Script
+from decoupled_diloco.monitor.plan.request import parse_machines
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
@@ -146,7 +147,9 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
     )
     config = SyncerConfig(settings=settings, task=None, directory=Path(), learners=trial.learners, open_length=True)
     rounds = Rounds(settings, [fragment.parameters for fragment in plan.fragments], TERM)
-    network = VirtualNetwork(config, rounds, FragmentStore(initial, TERM), NetworkPath(megabit=job.link_mbit))
+    machines = {f"learner-{number}": each for number, each in parse_machines(job.machines, trial.learners).items()}
+    path = NetworkPath(megabit=job.link_mbit, machines=machines)
+    network = VirtualNetwork(config, rounds, FragmentStore(initial, TERM), path)
     declared = Job(
         epochs=job.epochs, dataset_size=len(dataset), batch_size=job.batch_size, accumulation=job.accumulation_steps
     )

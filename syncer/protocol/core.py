@@ -349,7 +349,7 @@ class SyncerCore:
             return
         sizes = self.store.payload_bytes
         message = choice.describe(self.rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
-        self.rounds.set_interval(choice.sync_every, message)
+        self.rounds.set_interval(choice.sync_every, message, choice.unserved)
 
     def _end_early(self, stop: Stop, now: float) -> None:
         if self.phase is SyncerPhase.RUNNING:

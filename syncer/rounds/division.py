@@ -64,7 +64,7 @@ class _Worker:
     """When it was last given a share."""
     corpus: Corpus | None = None
     is_suspended: bool = False
-    """Whether it is connected but gets no work, because it is excluded or the run is below its quorum."""
+    """Whether it is connected but gets no work, because it is excluded or spared, or the run has no quorum."""
     report: DataReport | None = None
     """The latest report that has been applied."""
 
@@ -91,12 +91,16 @@ class WorkScheduler:
         progress: The shared job, or None if each learner takes all of the run's steps.
         allocators: The allocator of each corpus, by `Corpus.key`. Learners with different data have different ones.
         refills: Increases when a learner gets work that it may be waiting for, so that a heartbeat is sent early.
+        unserved: The names of the learners whose links lose most of their work (interval.py).
+        spared: Those of them that get no part of the job. They train on rows that do not count toward it.
     """
 
     def __init__(self) -> None:
         self.progress: JobProgress | None = None
         self.allocators: dict[int, Allocator] = {}
         self.refills = 0
+        self.unserved: set[str] = set()
+        self.spared: set[str] = set()
         self._workers: dict[Who, _Worker] = {}
         self._initial_learners = 1
         self._site = SHARED_SITE
@@ -149,12 +153,13 @@ class WorkScheduler:
         self._count_work(everyone, now)
 
         has_quorum = len(members.staying()) >= quorum
-        working = [member for member in everyone if member.wants_rows and has_quorum]
+        self.spared = self._whom_to_spare(everyone, now)
+        working = [m for m in everyone if m.wants_rows and has_quorum and m.name not in self.spared]
         step_seconds = members.typical_step_seconds() or UNTIMED_STEP_SECONDS
         expired_before = now - max(EXPIRY_SECONDS, EXPIRY_STEPS * step_seconds)
         active = {m.who for m in working if m.state == "live" and self._workers[m.who].advanced_at >= expired_before}
         for member in everyone:
-            self._workers[member.who].is_suspended = member.is_present and (member.is_excluded or not has_quorum)
+            self._workers[member.who].is_suspended = member.is_present and (self._is_left_out(member) or not has_quorum)
 
         self._set_read_rates(working, active, step_seconds, now)
         if self.progress is not None:
@@ -216,7 +221,7 @@ class WorkScheduler:
                 self.allocators[worker.corpus.key] = Allocator(worker.corpus)
             allocator = self.allocators[worker.corpus.key]
             held_rows[member.who] = allocator.leased_rows(member.who)
-            if report is None or report is worker.report or member.is_excluded:
+            if report is None or report is worker.report or self._is_left_out(member):
                 continue
             worker.report = report
             trained[worker.corpus.key] += report.trained
@@ -249,7 +254,7 @@ class WorkScheduler:
         if has_advanced:
             worker.advanced_at = now
 
-        if (progress := self.progress) is None or member.is_excluded:
+        if (progress := self.progress) is None or self._is_left_out(member):
             return
         work = new_steps * progress.job.step_work(member.epochs_per_step)
         if self.has_job_data(member):
@@ -260,6 +265,16 @@ class WorkScheduler:
             progress.credit(work)
 
     # --- assigning ---------------------------------------------------------------------------------------------------
+    def _whom_to_spare(self, everyone: list[Member], now: float) -> set[str]:
+        """Return the unserved learners of a shared job, whose rows would be lost, if others are working on it."""
+        able = [member for member in everyone if member.wants_rows and self.has_job_data(member)]
+        idle_seconds = [now - self._workers[m.who].advanced_at for m in able if m.name not in self.unserved]
+        has_others = min(idle_seconds, default=math.inf) < ABSENT_LEARNER_SECONDS
+        return {member.name for member in able} & self.unserved if self.progress and has_others else set()
+
+    def _is_left_out(self, member: Member) -> bool:
+        return member.is_excluded or member.name in self.spared
+
     def _batch_share(self, member: Member) -> float:
         """Return the fraction of its script's batch in a learner's step; an estimate until it has timed one."""
         if self.progress is None:
@@ -318,7 +333,7 @@ class WorkScheduler:
         if all(member.is_out_of_data or now - member.heard_at >= ABSENT_LEARNER_SECONDS for member in eligible):
             # Nobody will train on the job's rows anymore. Steps on other data count instead, so that the run ends.
             eligible = everyone
-        return [member for member in eligible if member.wants_rows]
+        return [member for member in eligible if member.wants_rows and member.name not in self.spared]
 
     def _set_shares(
         self,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import mul
 from statistics import median_low
 from typing import NamedTuple
@@ -24,8 +24,13 @@ from .open_rounds import MAX_LOG_SHARE
 from .rounds import Rounds
 
 STALENESS = 0.2
+BEST_DELAYS = 1 + 1 / STALENESS
 """The choice of the sync interval H values merged work by H ** -STALENESS, so doubling H must merge 15% more work to
-pay off. For equal learners, the best H is six times the steps from a request for deltas until they adopt the merge.
+pay off. For equal learners, the best H is then BEST_DELAYS times the delay of a merge.
+"""
+RAISE_COST = 10
+"""Raising H for only some learners also costs this share of all work, times the raise as a share of the run's steps.
+About half of it was measured as lost quality. The rest allows for a slow link's long join, and errs toward no harm.
 """
 REBASED_VALUE = 0.5
 """For choosing the sync interval: the relative value of a step that a rebasing learner takes while a merge is in
@@ -103,6 +108,8 @@ class Choice(NamedTuple):
 
     sync_every: int
     reason: str
+    unserved: tuple[str, ...] = ()
+    """The learners whose links lose most of their work at this interval. They get no part of a shared job."""
 
     def describe(self, step_seconds: float, delta_bytes: int, update_bytes: int) -> str:
         """Describe the interval, its reason and its hourly traffic. The sizes are those of one cycle."""
@@ -120,10 +127,10 @@ def choose_sync_every(
     syncer_steps: float = 0.0,
     step_seconds: float = math.inf,
 ) -> Choice:
-    """Choose the sync interval H that maximizes the learners' merged work, discounted by `STALENESS`.
+    """Choose the sync interval H that maximizes the learners' merged work, discounted by `STALENESS` and `RAISE_COST`.
 
-    Example: the downlink of one learner needs H = 84, where 24 would do for the others. The longer interval lowers the
-    value of all work by 22%, so it pays off for one learner of two, but not for one of eight.
+    Example: the downlink of one learner needs H = 84, where 24 would do for the others. In a run of 10,000 steps, that
+    lowers the value of all work by 27%, so it pays off for one learner of three. In one of 1,000 steps, it costs 57%.
 
     Args:
         learners: At least a quorum of learners.
@@ -139,7 +146,9 @@ def choose_sync_every(
     """
     weights = [learner.weight for learner in learners]
     adopt = settings.adopt
-    needs = [max(each.min_sync_every, each.delay(fragments)) for each in learners]
+    delays = [each.delay(fragments) for each in learners]
+    needs = [max(each.min_sync_every, delay) for each, delay in zip(learners, delays, strict=True)]
+    steps = max(1, settings.steps - settings.start_step)
     # A lone learner has nothing to learn from frequent merges. But a short job could be over before a long cycle has
     # ended and H can fall for a learner that joins.
     is_short_job = settings.shares_job and settings.sync_every == ADAPTIVE and settings.steps <= SHORT_JOB_STEPS
@@ -147,26 +156,26 @@ def choose_sync_every(
     wanted = USUAL_SYNC_EVERY if is_alone else settings.min_sync_every
     if settings.sync_every == ADAPTIVE:
         for_low_overhead = math.ceil(min(USUAL_SYNC_EVERY, MIN_CYCLE_SECONDS / step_seconds))
-        for_enough_cycles = (settings.steps - settings.start_step) // MIN_CYCLES
-        wanted = max(wanted, min(for_low_overhead, for_enough_cycles))
+        wanted = max(wanted, min(for_low_overhead, steps // MIN_CYCLES))
     shortest = math.ceil(min(MAX_SYNC_EVERY, max(wanted, syncer_steps)))
     # Rounds wait for these learners, so they could not keep to a shorter interval.
     candidates = [math.ceil(min(MAX_SYNC_EVERY, max(shortest, covering(needs, weights, settings.quorum))))]
-    longest = min(
-        MAX_SYNC_EVERY,
-        max(USUAL_SYNC_EVERY, settings.steps // MIN_CYCLES),
-        math.ceil((1 + 1 / STALENESS) * max(needs)),  # no learner gains from more
-    )
+    # Up to this interval they gain too, so the run is not raising it for only some.
+    for_all = min(BEST_DELAYS * covering(delays, weights, settings.quorum), max(USUAL_SYNC_EVERY, steps // MIN_CYCLES))
+    for_all = max(candidates[0], math.ceil(for_all))
+    longest = math.ceil(min(MAX_SYNC_EVERY, max(USUAL_SYNC_EVERY, steps), BEST_DELAYS * max(needs)))
     # Search a geometric grid, plus the exact intervals from which each link keeps up.
     while candidates[-1] < longest:
         candidates.append(min(longest, math.ceil(SEARCH_FACTOR * candidates[-1])))
-    candidates += [math.ceil(each.min_sync_every) for each in learners if candidates[0] < each.min_sync_every < longest]
+    exact = [for_all, *(each.min_sync_every for each in learners)]
+    candidates += [math.ceil(each) for each in exact if candidates[0] < each < longest]
 
     def shares_at(H: int) -> dict[str, float]:
         return {each.name: each.useful_share(H, fragments, adopt) for each in learners}
 
     def value(H: int) -> float:
-        return math.pow(H, -STALENESS) * math.fsum(map(mul, weights, shares_at(H).values()))
+        discount = math.pow(H, -STALENESS) * math.exp(-RAISE_COST * max(0, H - for_all) / steps)
+        return discount * math.fsum(map(mul, weights, shares_at(H).values()))
 
     H = max(sorted(set(candidates)), key=value)
     # Keep the current H unless the best one is clearly better. A raised H is credited with the value of a slightly
@@ -193,7 +202,10 @@ def choose_sync_every(
     reason = _reason(shares_at(shortest), served, otherwise)
     if H > USUAL_SYNC_EVERY and settings.steps < MIN_CYCLES * H:
         reason += f"; the run has fewer than {MIN_CYCLES} cycles, so the learners rarely share their progress"
-    return Choice(H, reason)
+    # Only the link counts. A slow learner needs a share to get a smaller batch, and a thin downlink prevents the join.
+    carried = {each.name: replace(each, step=1, download=0).useful_share(H, fragments, adopt) for each in learners}
+    too_little = LOW_MERGED_SHARE * max(carried.values())
+    return Choice(H, reason, tuple(name for name, share in carried.items() if share < too_little))
 
 
 def _reason(at_shortest: Mapping[str, float], at_choice: Mapping[str, float], otherwise: str) -> str:
@@ -221,10 +233,8 @@ class IntervalController:
     def __init__(self) -> None:
         self._planned: Choice | None = None
         """The latest choice of sync interval that `poll` has returned, kept so that it is not returned twice."""
-        self._request: tuple[int, str, str] | None = None
-        """The proposed change of the sync interval, which must persist for a while to be applied: (current interval,
-        'raise', 'lower' or 'keep', reason to keep).
-        """
+        self._request: tuple[int, str | Choice] | None = None
+        """The current interval, and what must persist for a while: 'raise', 'lower', or the choice to keep it."""
         self._since = 0.0
         self._smallest = Choice(0, "")
         """The mildest change of the sync interval that was proposed since `_request` last changed."""
@@ -244,18 +254,19 @@ class IntervalController:
         if choice is None:
             self._request = None
             return None
+        request: tuple[int, str | Choice]
         if choice.sync_every > H:
-            request = (H, "raise", "")
+            request = (H, "raise")
             patience = RAISE_SECONDS
         elif choice.sync_every < H and not rounds.clock.sync_choice:
-            request = (H, "lower", "")
+            request = (H, "lower")
             patience = RAISE_SECONDS  # the initial H was only a guess
         elif choice.sync_every < H:
             # The learner that H was raised for may only have been preempted, so wait for about a cycle.
-            request = (H, "lower", "")
+            request = (H, "lower")
             patience = max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
         else:
-            request = (H, "keep", choice.reason)
+            request = (H, choice)
             patience = _seconds_to_confirm(rounds.clock)
         if request != self._request:
             self._request = request
@@ -308,6 +319,10 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
     divides_batch = job is not None and len(measured) > 1 and job.step_divisor(len(measured)) < len(measured)
     if choice.sync_every > USUAL_SYNC_EVERY and divides_batch and is_long_job:
         choice = choice._replace(reason=f"{choice.reason}; {WHOLE_BATCH_ADVICE}")
+    if choice.unserved and job is not None:
+        choice = choice._replace(
+            reason=f"{choice.reason}; the job's rows are not given to {first_names(choice.unserved)}"
+        )
     return choice._replace(sync_every=min(choice.sync_every, max(settings.steps, USUAL_SYNC_EVERY)))
 
 
@@ -327,12 +342,15 @@ def _affects_interval(member: Member, cycle_seconds: float) -> bool:
 
 def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> list[LearnerCost]:
     """Return each learner's step and transfer times. Until measured, its speed is typical and its link symmetric."""
-    step = rounds.step_seconds
     training = [member for member in members if member.step_seconds]
     weights = dict(zip((member.name for member in training), compute_weights(training), strict=True))
     typical_weight = median_low(weights.values() or [1.0])
+    spared = rounds.scheduler.spared
     costs = []
     for member in members:
+        # A share of the job for this learner would shorten the steps. Judge it by those, or the choice would flip.
+        speedup = len(members) / max(1, len(members) - len(spared)) if member.name in spared else 1
+        step = rounds.step_seconds / speedup
         download = member.download_seconds
         upload = member.link.upload_seconds(sum(rounds.sizes)) if member.link.has_uploads else download
         is_training = member.name in weights

@@ -266,9 +266,10 @@ class Rounds:
         self.scheduler.continue_streams(division)
 
     @recorded
-    def set_interval(self, sync_every: int, sync_choice: str) -> None:
+    def set_interval(self, sync_every: int, sync_choice: str, unserved: Sequence[str] = ()) -> None:
         """Change the sync interval from the next cycle on. `sync_choice` describes the change to the user."""
         self.clock.set_interval(sync_every, sync_choice)
+        self.scheduler.unserved = set(unserved)
 
     @recorded
     def exclude(self, names: Sequence[str], now: float) -> None:
