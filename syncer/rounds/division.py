@@ -64,7 +64,7 @@ class _Worker:
     """When it was last given a share."""
     corpus: Corpus | None = None
     is_suspended: bool = False
-    """Whether it is connected but gets no work, because it is excluded or spared, or the run has no quorum."""
+    """Whether it is connected but gets no work, because it is left out or the run is below its quorum."""
     report: DataReport | None = None
     """The latest report that has been applied."""
 
@@ -136,6 +136,10 @@ class WorkScheduler:
         has_other_hash = self._site != SHARED_SITE and member.site not in (SHARED_SITE, self._site)
         return not (has_other_size or has_other_hash or member.site.startswith(PRIVATE_SITE))
 
+    def is_left_out(self, member: Member) -> bool:
+        """Whether a learner gets no work, and its steps do not count."""
+        return member.is_excluded or member.name in self.spared
+
     def update(self, members: Membership, quorum: int, steps_left: int, returning: Collection[str], now: float) -> None:
         """Count the work in the learners' latest heartbeats, and then adjust their assignments.
 
@@ -159,7 +163,7 @@ class WorkScheduler:
         expired_before = now - max(EXPIRY_SECONDS, EXPIRY_STEPS * step_seconds)
         active = {m.who for m in working if m.state == "live" and self._workers[m.who].advanced_at >= expired_before}
         for member in everyone:
-            self._workers[member.who].is_suspended = member.is_present and (self._is_left_out(member) or not has_quorum)
+            self._workers[member.who].is_suspended = member.is_present and (self.is_left_out(member) or not has_quorum)
 
         self._set_read_rates(working, active, step_seconds, now)
         if self.progress is not None:
@@ -221,7 +225,7 @@ class WorkScheduler:
                 self.allocators[worker.corpus.key] = Allocator(worker.corpus)
             allocator = self.allocators[worker.corpus.key]
             held_rows[member.who] = allocator.leased_rows(member.who)
-            if report is None or report is worker.report or self._is_left_out(member):
+            if report is None or report is worker.report or self.is_left_out(member):
                 continue
             worker.report = report
             trained[worker.corpus.key] += report.trained
@@ -254,7 +258,7 @@ class WorkScheduler:
         if has_advanced:
             worker.advanced_at = now
 
-        if (progress := self.progress) is None or self._is_left_out(member):
+        if (progress := self.progress) is None or self.is_left_out(member):
             return
         work = new_steps * progress.job.step_work(member.epochs_per_step)
         if self.has_job_data(member):
@@ -271,9 +275,6 @@ class WorkScheduler:
         idle_seconds = [now - self._workers[m.who].advanced_at for m in able if m.name not in self.unserved]
         has_others = min(idle_seconds, default=math.inf) < ABSENT_LEARNER_SECONDS
         return {member.name for member in able} & self.unserved if self.progress and has_others else set()
-
-    def _is_left_out(self, member: Member) -> bool:
-        return member.is_excluded or member.name in self.spared
 
     def _batch_share(self, member: Member) -> float:
         """Return the fraction of its script's batch in a learner's step; an estimate until it has timed one."""

@@ -29,8 +29,8 @@ BEST_DELAYS = 1 + 1 / STALENESS
 pay off. For equal learners, the best H is then BEST_DELAYS times the delay of a merge.
 """
 RAISE_COST = 10
-"""Raising H for only some learners also costs this share of all work, times the raise as a share of the run's steps.
-About half of it was measured as lost quality. The rest allows for a slow link's long join, and errs toward no harm.
+"""Raising H for only some learners, by 1% of the run's steps, also costs about this many percent of everyone's work.
+The losses of two small jobs suggest 5. The rest allows for a slow link's long join, and errs toward leaving H alone.
 """
 REBASED_VALUE = 0.5
 """For choosing the sync interval: the relative value of a step that a rebasing learner takes while a merge is in
@@ -90,17 +90,11 @@ class LearnerCost:
             return 0.0  # even with the longest lead time, its deltas are late
         if HEADROOM * self.download > sync_every:
             return 0.0  # unlike deltas, updates cannot be skipped
-        lost_steps = delay * (1 - REBASED_VALUE) if _rebases(adopt, delay) else delay
+        rebases = adopt == "rebase" or (adopt == "hybrid" and delay <= HYBRID_STEPS / 2)  # with a margin for jitter
+        lost_steps = delay * (1 - REBASED_VALUE) if rebases else delay
         # An uplink that is overloaded by a factor of three is called for a third of the fragments.
         overload = max(1.0, self.min_sync_every / sync_every)
         return (1 - lost_steps / sync_every) / overload
-
-
-def _rebases(adopt: AdoptName, delay: float) -> bool:
-    """Whether a learner keeps the steps that it takes during a delay of this many steps."""
-    if adopt == "hybrid":
-        return delay <= HYBRID_STEPS / 2  # with a margin for jitter
-    return adopt == "rebase"
 
 
 class Choice(NamedTuple):
@@ -254,20 +248,15 @@ class IntervalController:
         if choice is None:
             self._request = None
             return None
-        request: tuple[int, str | Choice]
-        if choice.sync_every > H:
-            request = (H, "raise")
-            patience = RAISE_SECONDS
-        elif choice.sync_every < H and not rounds.clock.sync_choice:
-            request = (H, "lower")
-            patience = RAISE_SECONDS  # the initial H was only a guess
-        elif choice.sync_every < H:
-            # The learner that H was raised for may only have been preempted, so wait for about a cycle.
-            request = (H, "lower")
-            patience = max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
-        else:
-            request = (H, choice)
+        direction = "raise" if choice.sync_every > H else "lower"
+        request = (H, choice if choice.sync_every == H else direction)
+        if choice.sync_every == H:
             patience = _seconds_to_confirm(rounds.clock)
+        elif direction == "raise" or not rounds.clock.sync_choice:  # the initial H was only a guess
+            patience = RAISE_SECONDS
+        else:
+            # The learner that H was raised for may only have been preempted, so wait for about a cycle.
+            patience = max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
         if request != self._request:
             self._request = request
             self._since = now
@@ -314,16 +303,15 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
         syncer_steps=syncer_steps(P, merge_seconds, log_seconds, step),
         step_seconds=step,
     )
+    reason = choice.reason
     is_long_job = settings.steps > SHORT_JOB_STEPS  # a short one has too few steps to divide them instead
     job = rounds.shared.job if rounds.shared else None
     divides_batch = job is not None and len(measured) > 1 and job.step_divisor(len(measured)) < len(measured)
     if choice.sync_every > USUAL_SYNC_EVERY and divides_batch and is_long_job:
-        choice = choice._replace(reason=f"{choice.reason}; {WHOLE_BATCH_ADVICE}")
+        reason += f"; {WHOLE_BATCH_ADVICE}"
     if choice.unserved and job is not None:
-        choice = choice._replace(
-            reason=f"{choice.reason}; the job's rows are not given to {first_names(choice.unserved)}"
-        )
-    return choice._replace(sync_every=min(choice.sync_every, max(settings.steps, USUAL_SYNC_EVERY)))
+        reason += f"; the others take over the rows of {first_names(choice.unserved)}"
+    return Choice(min(choice.sync_every, max(settings.steps, USUAL_SYNC_EVERY)), reason, choice.unserved)
 
 
 def _affects_interval(member: Member, cycle_seconds: float) -> bool:

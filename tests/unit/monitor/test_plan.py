@@ -69,11 +69,18 @@ def test_the_formulas_agree_with_a_run_on_the_virtual_network() -> None:
 
 
 def test_the_recommended_interval_serves_a_thin_link_but_not_at_any_price() -> None:
-    plan = planned(steps=500, machines="2:down_mbit=9 3:down_mbit=0.5")
+    plan = planned(steps=2000, machines="2:down_mbit=9 3:down_mbit=0.5")
     assert re.findall(r"learner-\d", plan.adaptive_reason) == ["learner-2", "learner-3"]
     assert plan.needed_down_mbit == pytest.approx(9 / 2, rel=0.05)
     assert [machine.merged_share is not None for machine in plan.machines] == [True, True, False]
     assert_mentions(plan.problems[-1], "learner-3", "downlink", "500 kbit/s")
+
+
+def test_a_short_run_keeps_its_interval_and_names_the_thin_link() -> None:
+    plan = planned(steps=480, machines="3:up_mbit=5")
+    assert plan.sync_every == 12
+    assert_mentions(plan.adaptive_reason, "too short for learner-3")
+    assert_mentions(plan.problems[0], "learner-3", "link", "--sync-every 52")
 
 
 @pytest.mark.parametrize(

@@ -80,14 +80,23 @@ def test_home_links_keep_up_with_fast_steps() -> None:
     assert (outcome.metrics.seconds or 0) < 1.1 * 2000 * 0.05
 
 
-@pytest.mark.parametrize("machines", ["2:up_mbit=5", "2:down_mbit=10", "2:rtt_ms=3000"])
+@pytest.mark.parametrize("machines", ["2:up_mbit=5", "2:down_mbit=10", "2:rtt_ms=4000"])
 def test_a_thin_or_far_link_gets_the_planned_interval_and_merged_share(machines: str) -> None:
-    outcome = cluster(1000, machines=machines).run()
-    plan = forecast(PlanRequest(step_seconds=STEP_SECONDS, steps=1000, machines=machines), PARAMETERS)
+    outcome = cluster(2000, machines=machines).run()
+    plan = forecast(PlanRequest(step_seconds=STEP_SECONDS, steps=2000, machines=machines), PARAMETERS)
     assert plan.sync_every > 30
     assert outcome.metrics.sync_every == pytest.approx(plan.sync_every, rel=0.1)
     for learner, machine in zip(outcome.learners, plan.machines, strict=True):
         assert learner.merged_share == pytest.approx(machine.merged_share, abs=0.07)
+
+
+@pytest.mark.parametrize("machines", ["3:up_mbit=4", "3:down_mbit=7"])
+def test_a_thin_link_does_not_raise_the_interval_of_a_short_run(machines: str) -> None:
+    run = cluster(480, learners=3, machines=machines)
+    intervals, outcome = intervals_of(run), run.run()
+    plan = forecast(PlanRequest(step_seconds=STEP_SECONDS, steps=480, machines=machines), PARAMETERS)
+    assert intervals == [plan.sync_every] == [12]
+    assert_mentions(outcome.metrics.sync_choice or "", "too short for learner-3")
 
 
 @pytest.mark.parametrize("kill_seconds", [0.0, 100.0], ids=["one syncer", "a restart after the change"])
@@ -128,11 +137,11 @@ def test_a_join_on_a_slow_downlink_times_out_only_if_the_interval_cannot_rise(
 
 
 def test_the_interval_falls_again_when_the_thin_link_has_left() -> None:
-    run = cluster(1000, learners=3, machines="3:up_mbit=2.5")
-    run.members = [*run.members[:2], VirtualMember("learner-3", [(steady(STEP_SECONDS), 100.0)])]
+    run = cluster(1000, machines="2:down_mbit=7")
+    run.members = [run.members[0], VirtualMember("learner-2", [(steady(STEP_SECONDS), 100.0)])]
     intervals = intervals_of(run)
     run.run()
-    assert max(intervals) > 60
+    assert max(intervals) == 48
     assert intervals[-1] == 24
 
 

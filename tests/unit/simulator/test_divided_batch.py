@@ -14,9 +14,11 @@ import pytest
 from decoupled_diloco.common.config import preset
 from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.net.messages import Message
+from decoupled_diloco.monitor.plan.request import Machine
 from diloco_lab.simulator.network import NetworkPath
 from diloco_lab.simulator.replay import replay_decisions
 from diloco_lab.simulator.tape_reader import read_tape
+from facts import assert_mentions
 from scripted_run import Learner, Run
 
 
@@ -98,6 +100,47 @@ def test_learners_keep_the_scripts_steps_batch_and_schedule(
     assert [len(script.sizes[name]) for name in names] == pytest.approx([120] * len(names), abs=8)
     assert script.rate_excess < 0.03
     assert replay_decisions(read_tape(tmp_path)).complete
+
+
+def with_thin_uplink(near: str, up_mbit: float = 0.0007, dies_at: int = 0, **options: Any) -> tuple[Script, Learner]:
+    """Return a job of 4,800 rows, and its learner `thin`, which by default takes 23 s to upload the model."""
+    path = NetworkPath(machines={"thin": Machine(up_mbit=up_mbit)})
+    script = Script(len(near) + 1, rows=4800, path=path, adopt="hybrid", **options)
+    for name in near:
+        script.add(name, dies_at=dies_at)
+    return script, script.add("thin")
+
+
+def test_the_others_take_over_the_rows_that_a_thin_uplink_would_lose(tmp_path: Path) -> None:
+    script, thin = with_thin_uplink("ab", tape=tmp_path)
+    script.run.finish(thin)
+    assert script.run.rounds.clock.schedule.H == script.run.rounds.settings.steps // 40
+    assert_mentions(script.run.rounds.clock.sync_choice, "the rows of thin")
+    assert not script.run.network.syncer.end_of_run.missing_work
+    assert len(set(script.seen)) == script.rows
+    assert [mode(script.sizes[name]) for name in "ab"] == [4, 4]
+    assert sum(script.sizes["a"] + script.sizes["b"]) > 0.95 * script.rows
+    assert replay_decisions(read_tape(tmp_path)).complete
+
+
+def test_a_thin_uplink_finishes_the_job_if_the_others_die() -> None:
+    script, thin = with_thin_uplink("ab", dies_at=300)
+    script.run.finish(thin)
+    assert len(set(script.seen)) == script.rows
+    assert mode(script.sizes["thin"][-100:]) == 8
+
+
+def test_a_learner_gets_rows_again_when_its_uplink_recovers() -> None:
+    script, thin = with_thin_uplink("ab")
+    script.run.network.at(80, partial(setattr, thin.link.up, "megabit", 0.0))
+    script.run.finish(thin)
+    assert (script.sizes["a"][150], script.sizes["a"][-30]) == (4, 3)
+
+
+def test_the_longer_steps_of_the_others_do_not_win_a_thin_uplink_its_rows_back() -> None:
+    script, thin = with_thin_uplink("a", up_mbit=0.0008)
+    script.run.finish(thin)
+    assert set(script.sizes["a"][150:-10]) == {8}
 
 
 def test_shares_change_when_a_learner_joins_and_dies() -> None:

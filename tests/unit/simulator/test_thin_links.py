@@ -139,5 +139,5 @@ def test_an_uplink_that_stalls_is_not_mistaken_for_slow_steps(tmp_path: Path) ->
 
 def test_a_healthy_far_learner_gets_no_warning(tmp_path: Path) -> None:
     with logged(tmp_path) as events:
-        cluster(Machine(rtt_ms=8000), step=1.0, steps=130, fragments=24)[0].run()
+        cluster(Machine(rtt_ms=8000), step=1.0, steps=130, fragments=24, sync_every=24)[0].run()
     assert events("messages_rejected") + events("work_lost") == []

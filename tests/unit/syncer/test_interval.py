@@ -63,27 +63,53 @@ def test_fast_steps_limit_how_far_a_short_run_lowers_the_default_interval(
     ("cost", "expected"), [({"upload": 80}, 100), ({"download": 80}, 160), ({"latency": 2}, 18)], ids=str
 )
 def test_equal_links_get_the_interval_that_they_need(cost: dict[str, float], expected: int) -> None:
-    assert choose(0, cost, cost) == (expected, "to suit other-0, other-1")
+    assert choose(0, cost, cost) == Choice(expected, "to suit other-0, other-1")
 
 
 def test_a_thin_link_is_served_only_if_its_work_is_worth_the_longer_interval() -> None:
-    assert choose(1, {"download": 20}) == (40, "to suit other-0")
+    assert choose(1, {"download": 20}) == Choice(40, "to suit other-0")
     assert_choice(choose(7, {"download": 20}), 3, "fast", ["other-0"])
     assert choose(7, {"download": 20, "weight": 7}).sync_every == 40
     assert choose(1, {"download": 2000}).sync_every == 3
 
 
-@pytest.mark.parametrize("current", [24, 204])
+@pytest.mark.parametrize("link", [{"upload": 64}, {"download": 40}], ids=str)
+def test_a_short_run_does_not_raise_the_interval_for_a_link_that_a_long_one_serves(link: dict[str, float]) -> None:
+    intervals = [choose(2, link, sync_every=ADAPTIVE, steps=steps).sync_every for steps in (480, 1200, 10**6)]
+    assert intervals == [12, 24, 80]
+
+
+def test_a_resumed_job_is_judged_by_its_remaining_steps() -> None:
+    assert choose(2, {"download": 40}, sync_every=ADAPTIVE).sync_every == 80
+    assert choose(2, {"download": 40}, sync_every=ADAPTIVE, start_step=8800).sync_every == 24
+
+
+@pytest.mark.parametrize(("steps", "expected"), [(480, 48), (1200, 54), (10_000, 54)])
+def test_a_delay_that_all_learners_have_is_worth_a_longer_interval_in_a_short_run(steps: int, expected: int) -> None:
+    far = {"latency": 8.0}
+    assert choose(0, far, far, sync_every=ADAPTIVE, steps=steps).sync_every == expected
+
+
+@pytest.mark.parametrize(
+    ("cost", "expected"),
+    [({"upload": 64}, ("other-0",)), ({"latency": 20}, ("other-0",)), ({"upload": 24}, ()), ({"step": 20}, ())],
+    ids=str,
+)
+def test_a_learner_is_unserved_if_its_link_loses_most_of_its_work(cost: dict[str, float], expected: Any) -> None:
+    assert choose(7, cost, sync_every=ADAPTIVE, steps=1200).unserved == expected
+
+
+def test_equal_links_are_never_unserved() -> None:
+    assert choose(0, {"latency": 90}, {"latency": 90}, steps=100).unserved == ()
+
+
+@pytest.mark.parametrize("current", [24, 120])
 def test_noise_does_not_flip_between_two_intervals_of_equal_value(current: int) -> None:
-    for download in range(98, 108):
+    for download in range(58, 62):
         assert (
             choose(2, {"download": download}, sync_every=ADAPTIVE, adopt="overwrite", current=current).sync_every
             == current
         )
-
-
-def test_a_minority_leaves_the_run_ten_cycles() -> None:
-    assert choose(1, {"download": 20}, steps=390).sync_every == 3
 
 
 def test_links_that_every_round_waits_for_are_always_served() -> None:
