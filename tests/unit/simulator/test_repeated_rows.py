@@ -10,6 +10,7 @@ import torch
 from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.net.messages import Message, Metrics, Notice
 from decoupled_diloco.learner.state.identity import Script
+from decoupled_diloco.monitor.plan.request import Machine
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from facts import assert_mentions
 from scripted_run import Learner, Run
@@ -67,6 +68,20 @@ def test_learners_with_different_rows_reach_exactly_one() -> None:
     run.add("b", Job(), partial(train, 10**6))
     found = summary(run)
     assert (found["distinct_rows"], found["warnings"]) == (1, {})
+
+
+def test_the_rows_of_a_learner_that_gets_no_part_of_the_job_are_not_repeats() -> None:
+    def read(me: Learner) -> None:
+        sampler = me.session.sampler(range(1500))
+        me.train(data=(row for _ in range(10) for row in sampler))
+
+    run = Run(3, NetworkPath(machines={"thin": Machine(up_mbit=0.002)}))
+    for name in ("a", "b", "thin"):
+        run.add(name, Job(epochs=1, dataset_size=1500, batch_size=1), read)
+    found = summary(run)
+    assert run.learners[-1].session.local_steps > 500
+    assert found["distinct_rows"] > 0.95
+    assert "rows_repeated" not in found["warnings"]
 
 
 @pytest.mark.parametrize(("steps", "remains"), [(70, True), (700, False)])
