@@ -114,7 +114,7 @@ def with_thin_uplink(near: str, up_mbit: float = 0.0007, dies_at: int = 0, **opt
 def test_the_others_take_over_the_rows_that_a_thin_uplink_would_lose(tmp_path: Path) -> None:
     script, thin = with_thin_uplink("ab", tape=tmp_path)
     script.run.finish(thin)
-    assert script.run.rounds.clock.schedule.H == script.run.rounds.settings.steps // 40
+    assert script.run.rounds.clock.schedule.H == 13, "as on fast links"
     assert_mentions(script.run.rounds.clock.sync_choice, "the rows of thin")
     assert not script.run.network.syncer.end_of_run.missing_work
     assert len(set(script.seen)) == script.rows

@@ -70,7 +70,7 @@ def test_the_largest_private_site_sets_the_length(sizes: tuple[int, int], announ
 
 
 def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
-    run, length = Run(path=NetworkPath(machines={"far": Machine(rtt_ms=300)})), Job(steps=150)
+    run, length = Run(path=NetworkPath(machines={"far": Machine(rtt_ms=300)}), sync_every=12), Job(steps=150)
     run.add("a-slow", length, lambda me: me.train(1.0))
     run.add("far", length, Learner.train)
     near = run.add("near", length, Learner.train)
