@@ -6,7 +6,7 @@ import json
 import re
 from functools import cache
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 
 import pytest
 from diloco_lab.benchmarks.soak import summarize
@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PAGES = [(DOCS / "method" / name).read_text(encoding="utf-8") for name in ("results.md", "departures.md")]
 NOT_SUITES = {"same-job", "fine-tuning", "soak", "without-accumulation", "scaling"}
-NOT_SUITES |= {"race", "torchft", "performance", "pretraining"}
+NOT_SUITES |= {"race", "torchft", "performance", "pretraining", "thin-uplink"}
 PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - NOT_SUITES)
 SECTIONS = [section for page in PAGES for section in page.split("\n## ") if "diloco-lab compare --suite " in section]
 DIFFERENCE = r"[+-]\d+\.\d%(?: \([+-][\d.]+ to [+-][\d.]+\))?"
@@ -87,8 +87,14 @@ def test_the_fine_tuning_controls_are_quoted_as_measured() -> None:
 def test_the_planning_guide_quotes_the_results_of_the_wan_suite() -> None:
     page = (DOCS / "operate" / "plan.md").read_text(encoding="utf-8")
     quoted = re.findall(r"\| [+-][\d.]+% \| \S+ to \S+ \|", page)
-    assert len(quoted) == 7
+    assert len(quoted) == 8
     assert all(each in markdown(suite("wan"), results("wan").rows) for each in quoted)
+
+
+def test_the_planning_guide_quotes_the_shared_job_with_a_thin_uplink() -> None:
+    rows = [*map(json.loads, (DOCS / "results" / "thin-uplink.jsonl").read_text(encoding="utf-8").splitlines())]
+    near, with_thin = (fmean(row["loss"] for row in rows if row["learners"] == count) for count in (2, 3))
+    assert f"{with_thin:.3f} instead of {near:.3f}" in (DOCS / "operate" / "plan.md").read_text(encoding="utf-8")
 
 
 def test_high_momentum_was_worse_as_the_advice_says() -> None:
