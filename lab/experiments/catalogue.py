@@ -106,38 +106,45 @@ def _unequal(name: str) -> Suite:
     )
 
 
-def _wan(name: str) -> Suite:
-    """Equal wall time. A step takes one virtual second, and either thin link needs a sync interval of over 40."""
+def _added_to_two(name: str, asks: str, added: Mapping[str, tuple[int, str]], first_seed: int) -> Suite:
+    """Compare at equal wall time, with steps of one second. `added` has each cell's learners and their --machines."""
     base = Cell(name="2 near", method="decoupled", steps=T, task=replace(SMALL, inner_lr=0.012), equal_time=True)
-    near = replace(base, name="4 near", learners=4)
-    far = replace(near, name="2 near, 2 far", cluster={"machines": "3:rtt_ms=8000 4:rtt_ms=8000"})
-    slow = replace(near, name="2 near, 2 3x slower", cluster={"machines": "3:slowdown=3 4:slowdown=3"})
-    thirds = {
-        "3x slower": "slowdown=3",
-        "10x slower": "slowdown=10",
-        "thin uplink": "up_mbit=0.004",
-        "thin downlink": "down_mbit=0.008",
-        "preempted": "life_steps=100",
-    }
-    added = [
-        replace(base, name=f"2 near, 1 {kind}", learners=3, cluster={"machines": f"3:{machine}"})
-        for kind, machine in thirds.items()
+    cells = [
+        replace(base, name=cell, learners=learners, cluster={"machines": machines} if machines else {})
+        for cell, (learners, machines) in added.items()
     ]
     return Suite(
         name=name,
-        asks="Does a far, slow, thin or preempted learner improve the model that two near ones train in the same time?",
-        cells=(base, near, far, slow, *added),
-        contrasts=(
-            Contrast(cell=far.name, against=near.name, alone=base.name, equal="neither"),
-            *(Contrast(cell=cell.name, against=base.name, equal="neither") for cell in (near, far, slow)),
-            *(Contrast(cell=cell.name, against=base.name, within=0.003, equal="neither") for cell in added),
-        ),
+        asks=asks,
+        cells=(base, *cells),
+        contrasts=tuple(Contrast(cell=cell, against=base.name, equal="neither") for cell in added),
         seeds=8,
-        first_seed=300,
+        first_seed=first_seed,
         tunes=False,
         columns=("virtual_seconds", "useful_share"),
-        core_hours=0.3,
+        core_hours=0.15,
     )
+
+
+def _wan(name: str) -> Suite:
+    """Either thin link needs a sync interval of over 40 steps, where the near learners use 12."""
+    added = {
+        "2 near, 2 far": (4, "3:rtt_ms=8000 4:rtt_ms=8000"),
+        "2 near, 1 10x slower": (3, "3:slowdown=10"),
+        "2 near, 1 thin uplink": (3, "3:up_mbit=0.004"),
+        "2 near, 1 thin downlink": (3, "3:down_mbit=0.008"),
+    }
+    return _added_to_two(name, "Does a learner that cannot keep up harm the model of two near ones?", added, 300)
+
+
+def _more_learners(name: str) -> Suite:
+    added = {
+        "4 near": (4, ""),
+        "2 near, 2 3x slower": (4, "3:slowdown=3 4:slowdown=3"),
+        "2 near, 1 3x slower": (3, "3:slowdown=3"),
+        "2 near, 1 preempted": (3, "3:life_steps=100"),
+    }
+    return _added_to_two(name, "What do equal, slower or preempted learners add to two near ones?", added, 200)
 
 
 def _moments(name: str) -> Suite:
@@ -271,5 +278,6 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "image-captioning": workloads.image_captioning,
     "post-training": workloads.post_training,
     "wan": _wan,
+    "more-learners": _more_learners,
     "moments": _moments,
 }

@@ -84,11 +84,12 @@ def test_the_fine_tuning_controls_are_quoted_as_measured() -> None:
         assert "| {method}, seed {seed} | | {loss:.3f} | {unrelated_loss:.3f}".format(**row) in PAGES[0]
 
 
-def test_the_planning_guide_quotes_the_results_of_the_wan_suite() -> None:
+def test_the_planning_guide_quotes_the_results_of_its_suites() -> None:
     page = (DOCS / "operate" / "plan.md").read_text(encoding="utf-8")
     quoted = re.findall(r"\| [+-][\d.]+% \| \S+ to \S+ \|", page)
     assert len(quoted) == 8
-    assert all(each in markdown(suite("wan"), results("wan").rows) for each in quoted)
+    tables = "".join(markdown(suite(name), results(name).rows) for name in ("wan", "more-learners"))
+    assert all(each in tables for each in quoted)
 
 
 def test_the_planning_guide_quotes_the_shared_job_with_a_thin_uplink() -> None:
