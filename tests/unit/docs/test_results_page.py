@@ -105,7 +105,9 @@ def test_high_momentum_was_worse_as_the_advice_says() -> None:
 
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_no_healthy_learner_was_named_as_an_outlier(name: str) -> None:
-    assert {row["outliers"] for row in results(name).rows if "network" in row} == {0}
+    # A learner that cannot receive the updates trains on stale weights, so its loss is high.
+    healthy = [row for row in results(name).rows if "network" in row and "thin downlink" not in row["name"]]
+    assert {row["outliers"] for row in healthy} == {0}
 
 
 def test_the_soak_results_are_those_of_its_rows() -> None:
