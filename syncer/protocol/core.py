@@ -353,7 +353,7 @@ class SyncerCore:
             return
         sizes = self.store.payload_bytes
         message = choice.describe(self.rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
-        self.rounds.set_interval(choice.sync_every, message)
+        self.rounds.set_interval(choice.sync_every, message, choice.unserved)
 
     def _end_early(self, stop: Stop, now: float) -> None:
         if self.phase is SyncerPhase.RUNNING:
@@ -398,6 +398,8 @@ class SyncerCore:
         member = self.rounds.members.get(message.who)
         if member is None:
             raise Malformed("stranger", "not a member")
+        if member.name in self.rounds.scheduler.spared:
+            message = replace(message, row_counts=())  # it is meant to repeat the others' rows
         values, dropped, rejection = self.status.on_metrics(message, self.settings.steps, now) or MetricsResult()
         if rejection is not None:
             raise rejection
