@@ -54,7 +54,9 @@ CATCH_UP_STEPS = 50
 SPARE_STEPS = 2
 """It aims to have this many steps left when the job is done, because shares are rounded and reports are late."""
 NEGLIGIBLE_FRACTION = 0.01
-"""If more of the job than this is left after the script's last batch, as after an outage, the learner keeps going."""
+PEERS_FRACTION = 0.1
+"""A learner stops after the script's last batch if this little of the job is left, without and with peers to finish it.
+If more is left, as after an outage, it keeps going, or the run might end before the rate has decayed."""
 
 
 @outcome.records_errors
@@ -352,7 +354,8 @@ class _RunLoop(EpochLoop):
         own_step = self._own_step(batches)
         if self._index == len(self._numbers) - 1:
             is_last_own_step = 0 <= own_step - script_steps < 1
-            return is_last_own_step and script_steps - run_step <= max(SPARE_STEPS, NEGLIGIBLE_FRACTION * script_steps)
+            may_leave = PEERS_FRACTION if self._training.feed.work.has_peers else NEGLIGIBLE_FRACTION
+            return is_last_own_step and script_steps - run_step <= max(SPARE_STEPS, may_leave * script_steps)
         is_run_stretched = not self.session.adapter.shares_job and self.session.progress.steps > script_steps
         if batches >= self._epoch_batches and not is_run_stretched:
             return True
