@@ -129,7 +129,9 @@ def records_errors(function: Callable[P, R]) -> Callable[P, R]:
 
 def _print_uncaught(previous: Callable[..., object], kind: type, error: BaseException, traceback: object) -> None:
     if isinstance(error, _HUB_ERRORS):
-        sys.stderr.write(f"{kind.__name__}: {error}\n")
+        from .stdio import echo  # noqa: PLC0415 - every process of a command loads this module
+
+        echo(f"{kind.__name__}: {error}", err=True)
     else:
         previous(kind, error, traceback)
 

@@ -54,7 +54,15 @@ def test_the_built_in_task(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "example",
-    ["quickstart", "epochs", "masters", "variants --scheduler", "variants --f16", "variants --two-optimizers"],
+    [
+        "quickstart",
+        "epochs",
+        "accumulation",
+        "masters",
+        "variants --scheduler",
+        "variants --f16",
+        "variants --two-optimizers",
+    ],
 )
 def test_a_training_loop(tmp_path: Path, example: str) -> None:
     if (example, MODE) == ("variants --f16", "mps"):

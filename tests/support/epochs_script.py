@@ -10,7 +10,6 @@ import json
 import os
 import signal
 import sys
-import time
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from typing import Any
 import decoupled_diloco
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
+from waiting import pace, wait_for
 
 ROWS = 1280
 EPOCHS = 4
@@ -69,7 +69,7 @@ def main(framework: str, *traits: str) -> None:
         with Path(f"batches-{os.getpid()}").open("a") as log:
             print(json.dumps({"rows": rows.tolist(), "epoch": epoch, "lr": optimizer.param_groups[0]["lr"]}), file=log)
         fixed_rows = BATCH if is_second else BATCH / 2
-        time.sleep(row_seconds * (fixed_rows if "lagging" in traits else len(rows)))
+        pace(row_seconds * (fixed_rows if "lagging" in traits else len(rows)))
         return torch.nn.functional.mse_loss(model(rows[:, None] / ROWS), torch.ones(len(rows), 1))
 
     def train(epoch: int) -> None:
@@ -91,8 +91,8 @@ def main(framework: str, *traits: str) -> None:
         scheduler.step()
         optimizer.zero_grad()
 
-    while "late" in traits and visits(Path()).total() < ROWS * EPOCHS / 2:
-        time.sleep(0.2)
+    if "late" in traits:
+        wait_for(lambda: visits(Path()).total() >= ROWS * EPOCHS / 2, "half of the job is done", 600, pause_seconds=0.2)
     accumulation = None if framework == "accelerate" else ACCUMULATION
     with decoupled_diloco.join_epochs(
         model, optimizer, loader, scheduler, epochs=EPOCHS, accumulation=accumulation

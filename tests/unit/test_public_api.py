@@ -15,7 +15,7 @@ from torch import nn
 
 # Users must learn each of these names, so add one only if a guide or an example needs it.
 EXPORTS = """
-    join attach Session Observer Job Shards DataOptions TensorOptions __version__
+    join join_epochs attach EpochLoop Session Observer Job Shards DataOptions TensorOptions __version__
     DilocoError Diverged LimitReached Orphaned PeerLost Refused RunStopped SettingError
 """
 JOIN_PARAMETERS = """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -23,6 +22,7 @@ from syncer_run import SyncerRun, syncer_run
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
+from waiting import pace
 
 ROWS = 96
 BATCH = 4
@@ -57,7 +57,7 @@ class Script:
     def train_batch(self, rows: Tensor, *, steps: bool = True) -> None:
         self.loss(rows).backward()  # type: ignore[no-untyped-call]
         self.rows += rows.tolist()
-        time.sleep(0.01)
+        pace(0.01)
         if steps:
             self.optimizer.step()
             self.optimizer.zero_grad()
@@ -276,7 +276,7 @@ def test_steps_that_a_gradient_scaler_skips_are_not_counted(run: SyncerRun, even
                 loss = script.loss(rows) * (torch.inf if epoch == 0 and index < 4 else 1)
                 scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
                 loop.report_loss(loss)
-                time.sleep(0.01)
+                pace(0.01)
                 if index % 2:
                     scaler.step(script.optimizer)
                     scaler.update()

@@ -15,7 +15,7 @@ from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.net.auth_keys import Key, KeyRing
 from decoupled_diloco.common.net.messages import Plane
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.launcher.preflight import prepare, syncer_config
+from decoupled_diloco.launcher.preflight import AlreadyFinished, prepare, syncer_config
 from decoupled_diloco.learner.arguments import may_stop
 from decoupled_diloco.monitor.read_status import read_summary
 from decoupled_diloco.monitor.watch import line
@@ -108,7 +108,7 @@ def test_only_more_time_continues_a_run_that_ran_out_of_it(tmp_path: Path) -> No
         run.stop()
         assert_mentions(line(read_summary(RunFolder(folder))), "--max-time", f"{reached} of {10**9} steps")
         for given in ({}, {"steps": 10**10}, {"max_time": 0.5}):
-            with pytest.raises(SettingError, match="higher --max-time"):
+            with pytest.raises((AlreadyFinished, SettingError), match="(raise|higher) --max-time"):
                 prepare({"resume": folder, "learners": 0, **given})
 
         restart(run, folder, max_time=3600.0)

@@ -52,14 +52,14 @@ def learners(place: Path, monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[
     return found
 
 
-def test_learners_with_five_kinds_of_loop_end_with_the_same_model(
+def test_learners_with_six_kinds_of_loop_end_with_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names = sorted((SCRIPTS - NEED_THEIR_OWN_RUN - {"variants"}) | VARIANTS)
     found = learners(tmp_path, monkeypatch, *names)
-    assert len(found) == 5
+    assert len(found) == 6
     sessions = [variables["session"] for variables in found.values()]
-    assert len({session.data_seed for session in sessions}) == 5
+    assert len({session.data_seed for session in sessions}) == 6
     final = found["variants --scheduler"]["model"].state_dict()
     for name, variables in found.items():
         session, model = variables["session"], variables["model"]

@@ -185,7 +185,7 @@ def test_excerpts_match_the_examples() -> None:
         for source, block in re.findall(r"(?:From \S+\((\S+)\):\n\n)?```python\n(.*?)```", prose(page), re.DOTALL):
             if source and block not in (page.parent / source).read_text("utf-8"):
                 yield f"the excerpt differs from {source}"
-            elif not source and re.search(r"diloco\.(join|attach)\(", block):
+            elif not source and re.search(r"diloco\.(join|join_epochs|attach)\(", block):
                 yield "a script that joins a run must be quoted from an example"
 
     assert stale(drifted) == []

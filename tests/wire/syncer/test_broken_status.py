@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 import structlog
 from decoupled_diloco.common.data.job import Job
+from decoupled_diloco.common.errors import ProtocolMismatch
 from decoupled_diloco.common.net.messages import Hello, Metrics, Receipt, Stop, Update
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.syncer import status
@@ -93,6 +94,7 @@ def eventful_run(guard: Guard) -> object:
     def cause_warnings() -> None:
         network.to_syncer(steady.link, Metrics(**steady.link.me.sender, values=(), warnings=(("no_tokens", "none"),)))
         network.syncer.leader.warn_about_model("data_differs", "other data")
+        network.syncer.undecodable(b"run/hello/newer/", ProtocolMismatch(1, 2), network.now)
         heartbeat = network.rounds.members.by_name["steady"].heartbeat
         assert heartbeat is not None
         for name in ("original", "copy"):

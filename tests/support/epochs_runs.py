@@ -1,4 +1,4 @@
-"""A script that keeps its loop over epochs, on real processes. The script records its own rows and rates."""
+"""Runs of epochs_script.py on real processes, and the checks of what it has recorded."""
 
 from __future__ import annotations
 
@@ -16,9 +16,6 @@ import pytest
 from epochs_script import ACCUMULATION, BATCH, EPOCHS, ROWS, records, visits
 from run import START_SECONDS, Process
 from transport import free_port
-from waiting import wait_for
-
-pytestmark = pytest.mark.timeout(900)
 
 RUN_SECONDS = 4 * START_SECONDS
 
@@ -55,55 +52,12 @@ def check_job(place: Path, *, finishers: int) -> list[list[dict[str, Any]]]:
     return logs
 
 
-@pytest.mark.parametrize(
-    ("arguments", "ranks"),
-    [
-        pytest.param("torch workers", 1, marks=pytest.mark.slow),
-        pytest.param("torch", 2, marks=pytest.mark.slow),
-        pytest.param("accelerate", 1, marks=[pytest.mark.extras, pytest.mark.smoke]),
-        pytest.param("accelerate", 2, marks=pytest.mark.extras),
-        pytest.param("fabric", 1, marks=pytest.mark.extras),
-    ],
-)
-def test_two_learners_keep_the_accumulation_and_divide_the_rows(tmp_path: Path, arguments: str, ranks: int) -> None:
-    with start(tmp_path, *command(*arguments.split(), ranks=ranks)) as up:
+def check_two_equal_learners(place: Path, arguments: str, ranks: int) -> None:
+    with start(place, *command(*arguments.split(), ranks=ranks)) as up:
         assert up.wait(RUN_SECONDS) == 0, up.output
-    for log in check_job(tmp_path, finishers=2 * ranks):
+    for log in check_job(place, finishers=2 * ranks):
         assert mode(len(batch["rows"]) for batch in log) == BATCH // 2
         assert len(log) % ACCUMULATION == 0
         assert len(log) == pytest.approx(EPOCHS * ROWS / BATCH / ranks, rel=0.1)
     has_loss = re.search(r"loss \d", up.output) is not None
     assert has_loss == (not arguments.startswith("torch"))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("trait", ["killed", "slow", "lagging"])
-def test_the_job_survives_a_killed_or_slow_learner(tmp_path: Path, trait: str) -> None:
-    with start(tmp_path, *command("torch", trait)) as up:
-        assert up.wait(RUN_SECONDS) == 0, up.output
-    assert len(check_job(tmp_path, finishers=2)) == (3 if trait == "killed" else 2)
-
-
-@pytest.mark.slow
-def test_a_third_learner_joins_halfway(tmp_path: Path) -> None:
-    port = free_port()
-    with (
-        start(tmp_path, *command("torch"), port=port) as up,
-        Process(tmp_path, "learner", f"--broker=tcp://127.0.0.1:{port}", *command("torch", "late")) as late,
-    ):
-        assert up.wait(RUN_SECONDS) == 0, up.output
-        assert late.wait() == 0, late.output
-    assert max(log[0]["epoch"] for log in check_job(tmp_path, finishers=3)) >= EPOCHS // 2 - 1
-    assert "joined_in_mid_run" in late.output
-
-
-@pytest.mark.slow
-def test_an_interrupted_script_saves_no_model_and_resumes_in_its_epoch(tmp_path: Path) -> None:
-    with start(tmp_path, *command("torch")) as up:
-        wait_for(lambda: visits(tmp_path).total() > 1.4 * ROWS, "the second epoch is under way", RUN_SECONDS)
-        assert up.interrupt(60) == 130
-    assert not list(tmp_path.glob("final-*"))
-    assert "work_discarded" not in up.output
-    with Process(tmp_path, "up", "--resume", "it") as resumed:
-        assert resumed.wait(RUN_SECONDS) == 0, resumed.output
-    assert sorted(log[0]["epoch"] for log in check_job(tmp_path, finishers=2)) == [0, 0, 1, 1]
