@@ -108,7 +108,7 @@ def test_only_more_time_continues_a_run_that_ran_out_of_it(tmp_path: Path) -> No
         run.stop()
         assert_mentions(line(read_summary(RunFolder(folder))), "--max-time", f"{reached} of {10**9} steps")
         for given in ({}, {"steps": 10**10}, {"max_time": 0.5}):
-            with pytest.raises((AlreadyFinished, SettingError), match="(raise|higher) --max-time"):
+            with pytest.raises((AlreadyFinished, SettingError), match=r"(raise|higher) --max-time"):
                 prepare({"resume": folder, "learners": 0, **given})
 
         restart(run, folder, max_time=3600.0)
