@@ -161,15 +161,15 @@ def join_epochs(
 
 
 def _job_of_loop(loader: Any, epochs: int, accumulation: int, max_steps: int | None) -> Job:
-    fixed = Job(accumulation=accumulation)  # checks the value
-    steps_per_epoch = math.ceil(len(loader) / fixed.accumulation)
+    accumulation = Job(accumulation=accumulation).accumulation  # rejects an invalid value before it is a divisor
+    steps_per_epoch = math.ceil(len(loader) / accumulation)
     ends_early = max_steps is not None and 0 < max_steps < epochs * steps_per_epoch
     job = job_of(
         steps=max_steps if ends_early else None,
         epochs=None if ends_early else epochs,
         steps_per_epoch=steps_per_epoch,
         rows=len(loader.dataset),
-        batch_size=1,
+        batch_size=1,  # unused, because the rows and steps of an epoch are known
     )
     divide_rows = loaders.can_divide_rows(loader)
     return replace(job, accumulation=accumulation, divide_accumulation=False, divide_rows=divide_rows)

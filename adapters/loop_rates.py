@@ -95,21 +95,26 @@ class LoopRates:
     def _match_run(self, schedule: _Schedule) -> None:
         scheduler = schedule.scheduler
         if schedule.steps_per_update:
-            if schedule.first_position > schedule.steps_per_update and not self._is_restored:
+            was_stepped_before_join = schedule.first_position > schedule.steps_per_update
+            if was_stepped_before_join and not self._is_restored:
                 raise SettingError(_RESTORED.format(schedule.first_position))
             self._training.follow(scheduler, period=1 / schedule.steps_per_update)
             return
         has_jumped_to_epoch = scheduler.last_epoch > schedule.first_position + 1  # as with `scheduler.step(epoch)`
-        for _ in range(0 if has_jumped_to_epoch else self._missed_epochs):
+        if has_jumped_to_epoch:
+            return
+        for _ in range(self._missed_epochs):
             scheduler.step()
 
     def _scale_rates(self, optimizer: Any, *_: object) -> None:
         """Apply a late learner's warm-up only while the optimizer steps, because schedulers build on the last rate."""
         self._training.keep_script_rates()
         schedule = self._schedules.get(optimizer)
-        if schedule is not None and schedule.steps_per_update is None and self._is_late:
+        is_unobserved = schedule is not None and schedule.steps_per_update is None
+        follows_run = schedule is not None and self._training.follows(schedule.scheduler)
+        if is_unobserved and self._is_late:
             factor = 0.0  # the run's rate is not known yet, and may be far below the initial one
-        elif schedule is not None and self._training.follows(schedule.scheduler):
+        elif follows_run:
             factor = 1.0  # its rate includes the warm-up
         else:
             factor = self._training.session.adapter.ramp
