@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from dataclasses import dataclass
 from importlib.metadata import version
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 from decoupled_diloco import __version__
@@ -37,3 +39,13 @@ def machine() -> dict[str, Any]:
         "version": __version__,
         "load": round(os.getloadavg()[0], 2),
     }
+
+
+def current_commit() -> str | None:
+    """Return the checkout's commit, with "-dirty" if tracked files have changed, or None if git cannot tell."""
+    command = ["git", "describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]
+    try:
+        process = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, check=True)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        return None
+    return process.stdout.strip()

@@ -20,6 +20,7 @@ from decoupled_diloco.common.process.run_module import module_command
 from decoupled_diloco.common.process.stdio import echo
 
 from ...experiments.same_job import held_out_loss
+from ..result import current_commit
 from . import referee
 from .events import Event, EventLog, result_of
 from .trials import TUNED_METHODS, TUNING_SEED, TUNING_STAGES, UNTUNED, Result, Trial, Tuning, best_of, race_trials
@@ -43,6 +44,7 @@ class Race:
         self._file = file
         self._measure = measure
         self._saved = read_results(file)
+        self._commit = current_commit()
 
     def run(
         self,
@@ -90,7 +92,7 @@ class Race:
             if not was_cut_sooner:
                 return saved
         echo(f"[{progress}] {trial}", err=True)
-        result = self._measure(trial, limit_seconds)
+        result = replace(self._measure(trial, limit_seconds), commit=self._commit)
         self._saved[trial] = result
         append_lines(self._file, [msgspec.json.encode(result).decode()])
         outcome = "cut" if result.is_cut else "finished"

@@ -117,6 +117,8 @@ class Result:
     """When the restarted machine first completed a synchronization, if it did."""
     curve: list[tuple[float, float]]
     """Seconds of training, and the held-out loss of the near machine's model."""
+    commit: str | None = None
+    """The code that was measured, if known."""
 
     @property
     def loss(self) -> float:

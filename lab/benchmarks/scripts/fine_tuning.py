@@ -26,6 +26,7 @@ import psutil
 import torch
 import yaml
 from diloco_lab.benchmarks.peak_usage import proc_bytes
+from diloco_lab.benchmarks.result import current_commit
 from diloco_lab.experiments.plots import COLORS, save
 from matplotlib.figure import Figure
 from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -148,6 +149,7 @@ def main() -> None:
     if len(unrelated) < length:
         parser.error(f"{given.unrelated} has fewer than {length} tokens")
     results = given.out / "fine-tuning.jsonl"
+    commit = current_commit()
     for method in given.methods:
         folder = given.out / f"{method}-{given.seed}-{time.strftime('%Y%m%d-%H%M%S')}"
         folder.mkdir(parents=True)
@@ -163,6 +165,7 @@ def main() -> None:
             models = {method: MODEL}
         for name, weights in models.items():
             row = {"method": name} | details | evaluate(weights, folder / "docstrings-data" / "test.jsonl", unrelated)
+            row["commit"] = commit
             print(json.dumps(row))
             with results.open("a", encoding="utf-8") as file:
                 print(json.dumps(row), file=file)
