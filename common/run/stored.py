@@ -15,7 +15,7 @@ import msgspec
 from ..errors import SettingError
 from ..schema import Record, to_builtins
 
-FORMAT = 19
+FORMAT = 20
 """The format that this version writes. Increase it only for a change that an older reader must not ignore."""
 OLDEST_FORMAT = 19
 """The oldest format that this version reads. Never increase it."""
@@ -66,6 +66,6 @@ def require_format(found: int, source: str) -> None:
     else:
         remedy = "use the version that wrote it to finish the run, or to export its model for a new run"
     raise SettingError(
-        f"{source} has format {found}, but this version of the package reads format {FORMAT}; {remedy} "
-        "(see docs/operate/upgrade.md)"
+        f"{source} has format {found}, but this version of the package reads formats {OLDEST_FORMAT} to {FORMAT}; "
+        f"{remedy} (see docs/operate/upgrade.md)"
     )

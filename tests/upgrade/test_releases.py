@@ -16,6 +16,7 @@ from decoupled_diloco.common.errors import Malformed, ProtocolMismatch
 from decoupled_diloco.common.net.frames import decode, encode, unpack_layout
 from decoupled_diloco.common.net.messages import PROTOCOL, Hello
 from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.stored import FORMAT
 from facts import assert_mentions
 from record_release import RELEASES, RUNS, kind_of
 from run import Process
@@ -115,6 +116,20 @@ def test_stored_fields_keep_their_names_and_defaults_and_new_ones_are_optional(r
         kept = {field for field in released if f"{path}.{field}" not in REMOVED}
         assert kept <= {spelled(field, path) for field in current[path]}, path
         assert {field.encode_name for field in current[path] if field.required} <= set(released), path
+
+
+@each_release
+def test_the_format_rises_if_a_release_needs_a_field_that_is_no_longer_stored(release: Path, tmp_path: Path) -> None:
+    """After a rollback, that release would otherwise report a healthy run as damaged."""
+    folder = unpack_run(release, "paused", tmp_path)
+    released_format = json.loads((folder.path / "settings.json").read_text())["format"]
+    current = current_records()
+    missing = []
+    for path, *released in map(str.split, (release / "stored_fields.txt").read_text().splitlines()):
+        without_default = {field for field in released if "=" not in field}
+        stored = {field.encode_name for field in current.get(path, ())}
+        missing += [f"{path}.{name}" for name in without_default - stored]
+    assert released_format < FORMAT or not missing, missing
 
 
 @pytest.mark.parametrize("command", ["up --resume it", "syncer --run it", "sample it"])
