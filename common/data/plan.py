@@ -34,7 +34,7 @@ FEW_CYCLES = 5
 MOST_STEPS = 0.85
 """With this fraction of its script's steps, a learner hardly cuts the script's counters and schedule short."""
 
-LimitReason = Literal["rows", "batch_norm", "accumulation", "script", "batch_size", "option"]
+LimitReason = Literal["rows", "batch_norm", "accumulation", "script", "batch_size", "option", "upgrade"]
 LIMIT_REASONS: dict[LimitReason, str] = {
     "rows": "a batch has fewer rows than there are learners",
     "batch_norm": f"batch norm needs {MIN_BATCH_NORM_ROWS} rows per rank",
@@ -42,6 +42,7 @@ LIMIT_REASONS: dict[LimitReason, str] = {
     "script": "the script's loader or loss needs whole batches",
     "batch_size": "the Job has no batch_size",
     "option": "--divide steps keeps every batch whole",
+    "upgrade": "the run began with version 0.8.0, which did not divide rows",
 }
 
 
@@ -71,7 +72,8 @@ class SharedJob(Record, frozen=True):
     """The first learner's `Job.batch_size`, or 0 if it is unknown."""
     accumulation: PositiveCount = 1
     """The micro-batches per step that the learners divide among themselves; 1 if each keeps its whole batch."""
-    row_limit: RowLimit = RowLimit()
+    row_limit: RowLimit = RowLimit(reason="upgrade")
+    """Only the runs of version 0.8.0 take the default."""
     keeps_steps: bool = False
     """Whether the learners take `steps` steps however many they are, on more rows if necessary."""
     start_fraction: Proportion = 0.0
