@@ -31,9 +31,10 @@ x-torch: &torch
   TORCH_INDEX: ${DILOCO_TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
 
 # Settings of the run. A name without a value is passed through from the shell or compose/.env, if set.
-# DILOCO_MODEL has been removed, and is passed only so that it fails instead of training the demo.
+# The first two have been removed, and are passed only so that they fail instead of being ignored.
 x-settings: &settings
   DILOCO_MODEL:
+  DILOCO_COMPENSATION:
   DILOCO_PRESET:
   DILOCO_SEED:
   DILOCO_STEPS:
