@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import socket
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import astuple, replace
@@ -28,6 +29,7 @@ from diloco_lab.benchmarks.race.trials import (
     Tuning,
     best_of,
 )
+from diloco_lab.benchmarks.result import current_commit
 from diloco_lab.cli.commands import run_command
 from diloco_lab.experiments.pretraining_recipe import MuonWithAdamW, Transformer
 
@@ -86,6 +88,19 @@ def test_a_race_resumes_after_a_partial_write(tmp_path: Path) -> None:
     file.write_bytes(file.read_bytes()[:-20])
     assert race(tmp_path) == (results, measured[-1:])
     assert race(tmp_path) == (results, [])
+
+
+def test_saved_rows_name_the_commit(tmp_path: Path) -> None:
+    race(tmp_path)
+    (commit,) = {saved.commit for saved in read_results(tmp_path / "race.jsonl").values()}
+    git = ["git", "rev-parse", "--short=12", "HEAD"]
+    head = subprocess.run(git, cwd=Path(__file__).parent, capture_output=True, text=True, check=False).stdout
+    assert (commit or "").removesuffix("-dirty") == head.strip()
+
+
+def test_the_commit_is_unknown_without_git(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert current_commit() is None
 
 
 def test_a_later_cut_repeats_only_the_cut_runs(tmp_path: Path) -> None:
