@@ -112,7 +112,7 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
 
     Raises:
         SettingError: A check failed.
-        AlreadyFinished: The run has finished, and the options do not extend it.
+        AlreadyFinished: The run and its script have finished, and the options do not extend it.
     """
     config = UpConfig.of(given)
     if (existing := config.resume or _existing_run(given, config)) is not None:
@@ -242,9 +242,16 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         _check_script_options(given, command)
         if not is_requested:
             _check_same_command(folder, command)
-        if folder.has_finished(setup.settings.steps, setup.max_time):
+        if not folder.has_finished(setup.settings.steps, setup.max_time):
+            _check_time_left(folder, setup)
+        elif command is not None and folder.run_map().get("script_unfinished"):
+            echo(
+                f"diloco: {folder.name} has finished training, but its script failed or was interrupted. It now runs "
+                "again with the final model, to save its results; to train a new model, choose a different --run",
+                err=True,
+            )
+        else:
             raise AlreadyFinished(folder, setup)
-        _check_time_left(folder, setup)
         if given.get("wait_for") and folder.has_merged():
             echo("diloco: --wait-for has no effect, because this run has begun; others can join at any time", err=True)
         if setup.task is None:

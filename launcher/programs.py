@@ -63,7 +63,7 @@ def syncer(prepared: Prepared, redis: str) -> Program:
     options += [] if config.keep_gb is None else ["--keep-gb", str(config.keep_gb)]
     options += _options(init=config.init, metrics_address=config.metrics_address)
     options += _options(wait_for=config.wait_for)
-    options.append("--serve-finished")  # after a restart; `diloco up` itself does not start a finished run
+    options.append("--serve-finished")  # for scripts that are late, or that run again to save their results
     if config.tensorboard:
         options.append("--tensorboard")
     # The URL may contain a password, and other users can read command lines.

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
+from ..common.config import FIRST_LEARNER
 from ..common.errors import PERMANENT_EXIT_CODES, DilocoError, SaveFailed, SettingError
 from ..common.files import write_text
 from ..common.log import Silence, get_logger
@@ -89,6 +90,8 @@ class Supervisor:
         """Whether the run is finished and the syncer has exited."""
         self.killed_learners: tuple[str, ...] = ()
         """The learners that `stop` killed before they had uploaded their work."""
+        self.is_script_unfinished = prepared.command is not None
+        """Whether the main learner's script, which saves the user's results, has yet to exit successfully."""
         self._show = show
         self._repeated = RepeatedErrors()
         self._outputs: dict[str, Tail] = {}
@@ -98,7 +101,8 @@ class Supervisor:
         self._events = RunEvents(self.folder, self.learners, may_rename=may_rename)
         self._published_pids: dict[str, int] | None = {}
         """Pids last written to run.json; None if the write failed."""
-        self._has_merged = self._is_storage_lost = False
+        self._has_merged = False
+        self._is_storage_lost = False
 
     @property
     def has_begun(self) -> bool:
@@ -170,6 +174,7 @@ class Supervisor:
             "learners_asked": self.learners,
             "faults": self.faults,
             "processes": pids,
+            "script_unfinished": self.is_script_unfinished,
         }
         try:
             self.folder.write_run_map(run_map)
@@ -253,6 +258,8 @@ class Supervisor:
                     self.finished = True
                 elif child.role is Role.LEARNER:  # it exits with 0 only once it has the final model
                     self._events.has_final_model = True
+                elif name == FIRST_LEARNER:
+                    self.is_script_unfinished = False
                 is_early = child.role is Role.SCRIPT and stage is not RunStage.FINISHED
                 return f"{name} exited before the end of the run" if is_early else ""
             case ExitAction.GIVE_UP if child.role is Role.SYNCER:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 import steps_script
+import torch
 from decoupled_diloco.common.run.folder import RunFolder
 from run import DILOCO, Process
+from safetensors.torch import load_file
 from steps_script import ROWS, trained
 from transport import free_port
 from waiting import wait_for
@@ -82,6 +85,40 @@ def test_one_command_starts_continues_and_ends_a_run(tmp_path: Path) -> None:
         assert repeated.wait() == 0
         assert "has already finished" in repeated.output
     assert folder.model.read_bytes() == model
+
+
+def test_a_repeated_command_succeeds_only_once_the_script_has_saved_its_model(tmp_path: Path) -> None:
+    script = (
+        "import decoupled_diloco as d, os, time, torch\n"
+        "model = torch.nn.Linear(4, 4)\n"
+        "optimizer = torch.optim.SGD(model.parameters(), lr=0.01)\n"
+        "loader = torch.utils.data.DataLoader(torch.linspace(0, 1, 320).view(-1, 4), 4)\n"
+        "with d.join_epochs(model, optimizer, loader, epochs=2) as loop:\n"
+        "    for epoch in loop:\n"
+        "        for x in loader:\n"
+        "            model(x).square().mean().backward(); optimizer.step(); optimizer.zero_grad(); time.sleep(0.02)\n"
+        "time.sleep(int(os.environ.get('SAVE_SECONDS', 0)))\n"
+        "torch.save(model.state_dict(), 'out/model.pt')"
+    )
+    up = (*UP, "--learners=1", f"--broker-port={free_port()}", "--", sys.executable, "-c", script)
+    folder = RunFolder(tmp_path / "runs/it")
+    with Process(tmp_path, *up, environment={"SAVE_SECONDS": "300"}) as preempted:
+        preempted.wait_for_output("the run has finished; waiting")
+        preempted.child.send_signal(signal.SIGTERM)
+        assert preempted.wait() == 143
+        assert "may not have saved its results" in preempted.output
+    final_weights = load_file(folder.model)
+
+    with Process(tmp_path, *up) as without_output_folder:
+        assert without_output_folder.wait(120) == 1, without_output_folder.output[-3000:]
+    (tmp_path / "out").mkdir()
+    with Process(tmp_path, *up) as saving:
+        assert saving.wait(120) == 0, saving.output[-3000:]
+    torch.testing.assert_close(dict(torch.load(tmp_path / "out/model.pt")), final_weights, rtol=0, atol=0)
+
+    with Process(tmp_path, *up) as repeated:
+        assert repeated.wait() == 0
+        assert "has already finished" in repeated.output
 
 
 @pytest.mark.parametrize("launcher", [(), (*DILOCO, "learner", "--")], ids=["directly", "diloco learner"])
