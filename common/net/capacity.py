@@ -14,7 +14,7 @@ UPLINK_HEADROOM = 1.25
 LOW_MERGED_SHARE = 0.5
 """A learner counts as not keeping up if less than this share of its work is merged."""
 MIN_CYCLES = 10
-"""The sync interval grows for a minority of slow learners only while each fragment still gets this many merges."""
+"""A run is too short for a sync interval at which each fragment gets fewer merges than this."""
 UTILIZATION = 0.95
 """The largest share of an uplink's bandwidth that deltas are planned to use. The rest lets a queue drain."""
 MIN_CYCLE_STEPS = 2
@@ -54,12 +54,17 @@ def describe_traffic(hourly_bytes_up: float, hourly_bytes_down: float) -> str:
     return f"each learner sends {size(hourly_bytes_up)} and receives {size(hourly_bytes_down)} of payload per hour"
 
 
+def interval_advice(sync_every: int) -> str:
+    """Suggest a longer sync interval, and the length that it needs. In a short run, it would harm the model."""
+    return f"start a run of at least {MIN_CYCLES * sync_every:,} steps with --sync-every {sync_every}"
+
+
 def downlink_advice(rate: float, needed: float, sync_every: int) -> str:
     """Return the cause and remedy for a link that delivers `rate` bytes per second where updates take `needed`."""
     enough = sync_every_for_downlink(rate, needed, sync_every)
     return (
         f"its downlink delivers {bit_rate(mbit(rate))}, but the run's updates need {bit_rate(mbit(needed))}; "
-        f"use a faster link, or start the run with --sync-every {enough} (now {sync_every})"
+        f"use a faster link, or {interval_advice(enough)} (now {sync_every})"
     )
 
 

@@ -12,6 +12,7 @@ from ...common.net.capacity import (
     HEADROOM,
     LOW_MERGED_SHARE,
     MIN_CYCLES,
+    interval_advice,
     join_seconds,
     max_transit_steps,
     mbit,
@@ -178,7 +179,7 @@ def _capacity(link: LinkMeasurement, heartbeat: SyncerHeartbeat, settings: RunSe
             max(HEADROOM, 4 / P) * download_steps: "a faster downlink",
         }
         message += "" if can_join else ", so this machine cannot join"
-        message += f"; use {causes[max(causes)]}, or start the run with --sync-every {enough} (now {H})"
+        message += f"; use {causes[max(causes)]}, or {interval_advice(enough)} (now {H})"
     elif is_too_late:
         status = "fail"
         message += f"; --max-lead {settings.max_lead:g} is too short for this link, so start the run with the default"

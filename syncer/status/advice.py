@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
-from ...common.net.capacity import LOW_MERGED_SHARE, downlink_advice, sync_every_for_uplink
+from ...common.net.capacity import LOW_MERGED_SHARE, downlink_advice, interval_advice, sync_every_for_uplink
 from ...common.printable import NAMES, first_names, printable
 from ...common.run.metrics import LearnerMetrics, RunMetrics
 
@@ -259,7 +259,7 @@ def _why_lost(run: RunMetrics, learner: LearnerMetrics) -> str:
                 )
             else:
                 bottleneck = f"each of its steps takes {own_step:.1f} global steps; reduce its batch size"
-            return f"{bottleneck}, or start the run with --sync-every {enough} or more"
+            return f"{bottleneck}, or {interval_advice(enough)} (now {sync_every})"
     if learner.outlier_reason:
         return "its deltas are excluded or late; see the `outlier` warning about it"
     return (

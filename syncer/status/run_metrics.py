@@ -172,6 +172,8 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
     if (shared := rounds.shared) is not None:
         passes = round(shared.passes, 4) if shared.job.has_epochs else None
         passes_total = shared.planned_passes if shared.job.has_epochs else 0.0
+    # The summary needs the last step time, to explain why a learner's work was lost.
+    step_seconds = rounds.step_seconds if state == "running" else rounds.clock.step_seconds
     return RunMetrics(
         run=settings.run,
         state=state,
@@ -191,7 +193,7 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
         quorum=settings.quorum,
         quorum_state=f"{able} of {settings.quorum}" if able < settings.quorum else "met",
         learners_live=len(members.live()),
-        typical_step_seconds=round(rounds.step_seconds, 6),
+        typical_step_seconds=round(step_seconds, 6),
         calls_open=len(rounds.open.calls),
         durable_version=sum(rounds.accounts.versions),
         merge_interval_seconds=round(max(1.0, rounds.clock.schedule.steps_between) * rounds.step_seconds, 6),

@@ -13,7 +13,9 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import Delta, Message, Update
+from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
 from decoupled_diloco.monitor.plan.request import Machine
+from decoupled_diloco.syncer.status.advice import advise
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
 from diloco_lab.simulator.network import NetworkPath, VirtualLink
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run
@@ -128,6 +130,20 @@ def test_a_thin_uplink_is_named(far: Machine, settings: dict[str, Any], tmp_path
     with logged(tmp_path) as events:
         cluster(far, **settings)[0].run()
     assert "uplink" in events("work_lost")[0]["message"]
+
+
+def test_the_summary_names_a_thin_uplink_after_all_learners_have_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    links: list[VirtualLink] = []
+    watch(monkeypatch, links.append)
+    run, _ = cluster(Machine(up_mbit=0.05), steps=240)
+    run.run()
+    assert not run.rounds.may_answer()
+
+    summary = links[0]._network.syncer.status.summary(run.rounds, "finished", "")
+    assert summary is not None
+    learners = [LearnerMetrics.read(row) for row in summary["learners"]]
+    (lost,) = [advice for advice in advise(RunMetrics.read(summary), learners) if advice.kind == "work_lost"]
+    assert "its uplink needs" in lost.message
 
 
 def test_an_uplink_that_stalls_is_not_mistaken_for_slow_steps(tmp_path: Path) -> None:

@@ -93,7 +93,7 @@ def test_lost_work_gets_its_bottleneck_and_a_sync_interval(
     (advice,) = advise(RUN, [learner("a"), learner("far", recent_merged_share=0.1, **link)])
     assert advice[:2] == ("work_lost", "far")
     assert bottleneck in advice.message
-    assert f"--sync-every {sync_every} " in advice.message
+    assert f"at least {10 * sync_every:,} steps with --sync-every {sync_every} " in advice.message
 
 
 @pytest.mark.parametrize("cause", LOST_CAUSES)
