@@ -119,7 +119,7 @@ def _open_log(context: click.Context, process: str, config: Any, **more: Any) ->
 @click.argument("command", metavar="[-- COMMAND]", nargs=-1)
 @options_of(RunSettings, leave_out=(*LAB_ONLY, *SYNCER_ONLY), defaults={"run": "date and time"})
 @options_of(TaskSettings)
-@options_of(SyncerConfig, "max_time")
+@options_of(SyncerConfig, "max_time", "serve_finished")
 @options_of(ScriptOptions)
 @options_of(UpConfig, leave_out=tuple(ScriptOptions.types()))
 @click.pass_context

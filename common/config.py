@@ -566,8 +566,8 @@ class SyncerConfig(Settings):
     keep_serving: bool = False
     """Keep running after the run has finished and is saved, and send the final model to late learners until stopped."""
     serve_finished: bool = False
-    """Send learners the final model even if the run had finished before this syncer started. By default, that is an
-    error, because a script would train for no steps, and save the old model as its result."""
+    """Send learners the final model even if the run had finished before this command, so that a script can save it.
+    This is off by default, because a script would train for no steps, and save the old model as its result."""
     metrics_address: str = ""
     """Serve the run's metrics for Prometheus at http://ADDRESS/metrics, without authentication. ADDRESS is PORT (on
     127.0.0.1) or HOST:PORT, such as 0.0.0.0:9551."""

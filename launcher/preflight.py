@@ -244,13 +244,8 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
             _check_same_command(folder, command)
         if not folder.has_finished(setup.settings.steps, setup.max_time):
             _check_time_left(folder, setup)
-        elif command is not None and folder.run_map().get("script_unfinished"):
-            echo(
-                f"diloco: {folder.name} has finished training, but its script failed or was interrupted. It now runs "
-                "again with the final model, to save its results; to train a new model, choose a different --run",
-                err=True,
-            )
-        else:
+        elif not (command and given.get("serve_finished")):
+            _check_script_finished(folder)
             raise AlreadyFinished(folder, setup)
         if given.get("wait_for") and folder.has_merged():
             echo("diloco: --wait-for has no effect, because this run has begun; others can join at any time", err=True)
@@ -279,6 +274,20 @@ def _check_same_command(folder: RunFolder, command: Command | None) -> None:
         raise SettingError(
             f"{folder.name} was last trained with a different command; choose a different --run for a new model, or "
             f"pass `--resume {folder.name}` instead to continue it with this command"
+        )
+
+
+def _check_script_finished(folder: RunFolder) -> None:
+    """Raise SettingError if a finished run's script did not exit successfully, so that a retry does not hide that.
+
+    Running it again is the user's decision: it could overwrite its best checkpoint, an EMA or its local tensors.
+    """
+    if folder.run_map().get("script_unfinished"):
+        raise SettingError(
+            f"{folder.name} has finished training, and its model is {folder.name}/{folder.model.name}, but the script "
+            "failed or was interrupted, and may not have saved its own results. To run it again with the final model, "
+            "back up any files that it would overwrite, and add --serve-finished. To train a new model, choose a "
+            "different --run"
         )
 
 

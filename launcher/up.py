@@ -265,7 +265,8 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
             console.print(warning, style="yellow", soft_wrap=True)
         console.print(f"stopped at step {final.metrics.step or 0}; {_how_to_continue(supervisor)}", soft_wrap=True)
     if supervisor.finished and supervisor.is_script_unfinished:
-        console.print(f"the script may not have saved its results; {_how_to_continue(supervisor)}", soft_wrap=True)
+        warning = "warning: the script failed or was interrupted, and may not have saved its own results"
+        console.print(warning, style="yellow", soft_wrap=True)
     if config.as_json:
         _deliver(json_line(final.results()), folder.name)
 

@@ -98,23 +98,24 @@ def test_a_repeated_command_succeeds_only_once_the_script_has_saved_its_model(tm
         "        for x in loader:\n"
         "            model(x).square().mean().backward(); optimizer.step(); optimizer.zero_grad(); time.sleep(0.02)\n"
         "time.sleep(int(os.environ.get('SAVE_SECONDS', 0)))\n"
-        "torch.save(model.state_dict(), 'out/model.pt')"
+        "torch.save(model.state_dict(), 'model.pt')"
     )
-    up = (*UP, "--learners=1", f"--broker-port={free_port()}", "--", sys.executable, "-c", script)
+    arguments = ("--learners=1", f"--broker-port={free_port()}", "--", sys.executable, "-c", script)
+    up = (*UP, *arguments)
     folder = RunFolder(tmp_path / "runs/it")
     with Process(tmp_path, *up, environment={"SAVE_SECONDS": "300"}) as preempted:
         preempted.wait_for_output("the run has finished; waiting")
         preempted.child.send_signal(signal.SIGTERM)
         assert preempted.wait() == 143
-        assert "may not have saved its results" in preempted.output
+        assert "may not have saved its own results" in preempted.output
     final_weights = load_file(folder.model)
 
-    with Process(tmp_path, *up) as without_output_folder:
-        assert without_output_folder.wait(120) == 1, without_output_folder.output[-3000:]
-    (tmp_path / "out").mkdir()
-    with Process(tmp_path, *up) as saving:
+    with Process(tmp_path, *up) as retried:
+        assert retried.wait() == 2
+        assert "--serve-finished" in retried.error_message
+    with Process(tmp_path, *UP, "--serve-finished", *arguments) as saving:
         assert saving.wait(120) == 0, saving.output[-3000:]
-    torch.testing.assert_close(dict(torch.load(tmp_path / "out/model.pt")), final_weights, rtol=0, atol=0)
+    torch.testing.assert_close(dict(torch.load(tmp_path / "model.pt")), final_weights, rtol=0, atol=0)
 
     with Process(tmp_path, *up) as repeated:
         assert repeated.wait() == 0
