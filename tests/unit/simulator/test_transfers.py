@@ -174,6 +174,8 @@ def test_a_join_progresses_only_if_the_downlink_is_faster_than_the_updates(
         assert at <= 10 + 15 + 1.5, "the start, the timeout, and the first measurement"
         numbers = [float(number) for number in re.findall(r"[\d.]+", error)]
         assert error.count("kbit/s") == 2
+        needed_steps = numbers.pop(2)
+        assert needed_steps == 10 * numbers[2], "ten cycles of the suggested interval"
         kbit = 1000 * needed
         assert numbers == pytest.approx([capacity * kbit, kbit, 2 * 6 / capacity, 6, 48 / capacity], rel=0.15)
 
