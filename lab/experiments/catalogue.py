@@ -144,7 +144,7 @@ def _more_learners(name: str) -> Suite:
         "2 near, 1 3x slower": (3, "3:slowdown=3"),
         "2 near, 1 preempted": (3, "3:life_steps=100"),
     }
-    return _added_to_two(name, "What do equal, slower or preempted learners add to two near ones?", added, 200)
+    return _added_to_two(name, "What do equal, slower or preempted learners add to two near ones?", added, 400)
 
 
 def _moments(name: str) -> Suite:
