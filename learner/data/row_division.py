@@ -234,6 +234,9 @@ class PieceReader:
         self._fewest = fewest
         self._pieces: deque[list[Any]] = deque()
         """The pieces that have been read but not yielded. They outlast an iteration, since the run counts them."""
+        self._iteration = _Iteration()
+        self._last_yielded: deque[list[Any]] = deque(maxlen=divider.reads_per_batch)
+        """The pieces of the newest batch of an unfinished iteration."""
         sizes = sorted({math.ceil(rows / count) for count in range(1, rows + 1)})
         if divider.reads_per_batch > 1:  # Accelerate's dispatcher drops a row if the ranks' pieces are unequal
             sizes = [size for size in sizes if rows % size == 0]
@@ -241,7 +244,13 @@ class PieceReader:
 
     def read(self, read_epoch: Callable[[], Iterable[list[list[Any]]]], length: int | None) -> Iterator[Any]:
         """Yield the pieces of one epoch, which has `length` of the script's batches if that is known."""
+        # Accelerate reads one batch ahead, and discards it if the Trainer ends an epoch early.
+        for _ in range(min(len(self._iteration.untrained), len(self._last_yielded))):
+            self._pieces.appendleft(self._last_yielded.pop())
+        self._last_yielded.clear()
+
         iteration = _Iteration()
+        self._iteration = iteration
         self._resize()
         for number, pieces in enumerate(read_epoch(), 1):
             self._pieces += pieces
@@ -250,10 +259,12 @@ class PieceReader:
             count = self._fewest(len(self._pieces))
             for index in range(1, count + 1):
                 rows, batch = self._pieces.popleft()
+                self._last_yielded.append([rows, batch])
                 iteration.has_ended = number == length and index == count
                 self._divider.note_read(iteration, _Batch(rows))
                 yield batch
             self._resize()
+        self._last_yielded.clear()  # a step that spans two epochs has yet to count them
 
     def _resize(self) -> None:
         self._collator.piece_rows.fill_(self._divider.work.sizer.next_rows())

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from functools import partial
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 from random import Random
 from statistics import fmean, mode
@@ -261,6 +262,27 @@ def test_a_streams_batch_is_divided_whatever_its_size() -> None:
     script.job = Job(epochs=EPOCHS, dataset_size=ROWS, batch_size=25)
     script.finish("ab")
     assert set(script.sizes("a")[5:]) == {12, 13}
+
+
+def test_a_streams_batch_that_was_read_ahead_is_kept_if_the_epoch_ends_early() -> None:
+    def train(me: Learner) -> None:
+        loader = DataLoader(Stream(), BATCH)
+        feed = me.session.adapter.feed
+        with ExitStack() as cleanup:
+            feed.divide(loader, cleanup, accumulation=1)
+            for _ in range(5):
+                for batch, _next_batch in islice(pairwise(loader), 3):  # Accelerate reads one batch ahead
+                    rows.extend(batch.tolist())
+                    feed.count_batches([batch])
+                    me.spend(0.1)
+                    me.session.step(len(batch))
+        me.session.finish()
+
+    rows: list[int] = []
+    run = Run(1)
+    run.add("a", Job(epochs=1, dataset_size=ROWS, batch_size=BATCH), train)
+    run.finish()
+    assert rows == list(range(5 * 3 * BATCH))
 
 
 def test_a_streams_collator_may_refill_one_buffer() -> None:
