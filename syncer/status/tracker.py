@@ -385,6 +385,9 @@ def describe_storage_outage(problem: str) -> str:
 
 def _planned_distinct_share(rounds: Rounds) -> float:
     """Return the share of distinct rows that the passes so far would give, or 1 if their number is unknown."""
+    # Leases are contiguous, so one learner may be in the second pass while another is still in the first.
+    counts = rounds.scheduler.counts
+    first_pass_share = 1 - counts.repeated_rows / max(1, counts.rows)
     if rounds.shared is None:
         passes = rounds.clock.t * rounds.clock.pacing.passes_per_step
     else:
@@ -392,9 +395,9 @@ def _planned_distinct_share(rounds: Rounds) -> float:
         uncounted_steps = HEARTBEAT_SECONDS / (rounds.step_seconds or math.inf)
         uncounted_passes = rounds.shared.job.epochs * uncounted_steps / rounds.settings.steps
         passes = rounds.shared.passes + uncounted_passes if rounds.shared.job.has_epochs else 0.0
-    # Leases are contiguous, so one learner may be in the second pass while another is still in the first.
-    counts = rounds.scheduler.counts
-    return min(1 / max(1.0, passes), 1 - counts.repeated_rows / max(1, counts.rows))
+        if passes and rounds.shared.job.epochs > 1:  # the uncounted rows may all belong to later passes
+            first_pass_share *= rounds.shared.passes / passes
+    return min(1 / max(1.0, passes), first_pass_share)
 
 
 def _short_job(rounds: Rounds) -> dict[str, str]:

@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.data.job import Job
-from decoupled_diloco.common.net.messages import Message, Metrics, Notice
+from decoupled_diloco.common.net.messages import LearnerHeartbeat, Message, Metrics, Notice
 from decoupled_diloco.learner.state.identity import Script
 from decoupled_diloco.monitor.plan.request import Machine
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from facts import assert_mentions
 from scripted_run import Learner, Run
+from torch.utils.data import DataLoader
 
 
 class WatchedPath(NetworkPath):
@@ -68,6 +69,26 @@ def test_learners_with_different_rows_reach_exactly_one() -> None:
     run.add("b", Job(), partial(train, 10**6))
     found = summary(run)
     assert (found["distinct_rows"], found["warnings"]) == (1, {})
+
+
+def test_short_epochs_are_not_repeats_if_the_hashes_arrive_before_the_count_of_rows() -> None:
+    class LostHeartbeats(WatchedPath):
+        def delays(self, message: Message, learner: str, now: float) -> Any:
+            # At first, only a's first step is counted, and none of b's, which starts in a later epoch.
+            is_lost = isinstance(message, LearnerHeartbeat) and now < 2.3 and (learner == "b" or now > 0.6)
+            return [] if is_lost else super().delays(message, learner, now)
+
+    def read(me: Learner) -> None:
+        for (batch,) in me.session.steps(DataLoader(range(2000), 32, shuffle=True)):  # type: ignore[arg-type]
+            me.spend(0.02)
+            me.session.step(len(batch))
+
+    path = LostHeartbeats()
+    run = Run(2, path)
+    for name in "ab":
+        run.add(name, Job(epochs=6, dataset_size=2000, batch_size=32), read)
+    assert summary(run)["distinct_rows"] == pytest.approx(1 / 6, rel=0.3)
+    assert not path.warned_at
 
 
 def test_the_rows_of_a_learner_that_gets_no_part_of_the_job_are_not_repeats() -> None:
