@@ -42,6 +42,7 @@ def choose_port(wanted: int, first: int, option: str, host: str = LOOPBACK) -> i
             raise SettingError(
                 f"port {wanted} on {host} is in use; choose a different {option}, or omit it to use a free port"
             )
+        _claim(wanted)  # so that a run that starts at the same time does not choose it
         return wanted
     for port in range(first, first + _TRIES):
         if not is_taken(port, host) and _claim(port):

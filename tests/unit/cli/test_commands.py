@@ -220,6 +220,12 @@ def test_a_taken_port_is_named_and_by_default_avoided(refuse: Refuse, monkeypatc
         assert broker_port(0) > port
 
 
+def test_a_port_that_was_asked_for_is_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
+    port = broker_port(free_port())
+    monkeypatch.setattr("decoupled_diloco.launcher.ports.DEFAULT_PORT", port)
+    assert broker_port(0) > port
+
+
 def test_two_runs_that_start_in_the_same_moment_do_not_choose_the_same_ports() -> None:
     ask = "from decoupled_diloco.launcher.ports import broker_port; print(broker_port(0), flush=True); input()"
     children = [
