@@ -124,7 +124,7 @@ def test_without_a_run_the_trainers_train_alone(
 def test_mistakes_name_the_remedy(tmp_path: Path) -> None:
     with raises_with(SettingError, "attach(trainer)"):
         trainer_of(tmp_path, callbacks=[DilocoCallback("tcp://127.0.0.1:9")]).train()
-    with raises_with(SettingError, "join(model, optimizer)"):
+    with raises_with(SettingError, "join_epochs()", "join()"):
         attach(Model())
     with raises_with(SettingError, "did you mean tensors?"):
         attach(trainer_of(tmp_path), tensor=None)
@@ -142,7 +142,8 @@ def test_only_steps_that_axolotl_has_derived_from_epochs_are_shared(
     kind = type("Arguments", (transformers.TrainingArguments,), {"__module__": module})
     arguments = kind(str(tmp_path), max_steps=max_steps, num_train_epochs=2, save_strategy="no", use_cpu=True)
     trainer = transformers.Trainer(Model(), arguments, train_dataset=rows(0, 64))
-    with syncer_run(tmp_path, open_length=True) as run:
+    # If the learners can divide its batch, they share a short job in steps too.
+    with syncer_run(tmp_path, open_length=True, divide="steps") as run:
         callback = attach(trainer, run.address)
         assert trainer.train().global_step == max_steps
     assert callback.session.adapter.shares_job == shares_job

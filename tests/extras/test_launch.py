@@ -80,5 +80,5 @@ def test_a_loop_that_has_not_joined_fails_at_its_first_backward_pass(tmp_path: P
     )
     with Process(tmp_path, "learner", "--broker", "tcp://127.0.0.1:9", "--", sys.executable, "-c", code) as learner:
         assert learner.wait(2 * START_SECONDS) == 2, learner.output
-    assert_mentions(learner.output, f"{owner}.backward()", "join_epochs(")
+    assert_mentions(learner.output, f"{owner}.backward()", "join_epochs")
     assert not (tmp_path / "trained").exists()
