@@ -145,7 +145,8 @@ class Training:
         if lacks_local_tensors:
             self.warn("local_tensors_untrained", "this site's local tensors start over in mid-run; " + _RESUME_LOCAL)
         if session.finished:
-            self.warn("nothing_to_train", f"the run has already finished, and its final model is loaded; {_ONE_CALL}")
+            message = "the run has already finished, and its final model is loaded. If you expected training: "
+            self.warn("nothing_to_train", message + _ONE_CALL)
         elif resumed_step and (has_merged or not is_continuation):
             self.warn("resumed_into_run", _RESUMED.format(resumed_step, session.progress.step))
 

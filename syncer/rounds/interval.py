@@ -188,7 +188,7 @@ def choose_sync_every(
     elif shortest < H:
         otherwise = "to suit the delay of a merge"
     elif is_alone:
-        otherwise = "the default for one learner"
+        otherwise = "the default until a second learner has taken a step"
     elif settings.sync_every == ADAPTIVE:
         otherwise = "the default for a run of this length and speed"
     else:
