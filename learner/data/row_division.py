@@ -246,11 +246,11 @@ class PieceReader:
         """Yield the pieces of one epoch, which has `length` of the script's batches if that is known."""
         # Accelerate reads one batch ahead, and discards it if the Trainer ends an epoch early.
         for _ in range(min(len(self._iteration.untrained), len(self._last_yielded))):
-            self._pieces.appendleft(self._last_yielded.pop())
+            rows, batch = self._last_yielded.pop()
+            self._pieces.appendleft([rows, copy_batch(batch)])  # the next read may refill its buffer
         self._last_yielded.clear()
 
         iteration = _Iteration()
-        self._iteration = iteration
         self._resize()
         for number, pieces in enumerate(read_epoch(), 1):
             self._pieces += pieces
@@ -259,6 +259,7 @@ class PieceReader:
             count = self._fewest(len(self._pieces))
             for index in range(1, count + 1):
                 rows, batch = self._pieces.popleft()
+                self._iteration = iteration  # the script may have peeked at its loader in between
                 self._last_yielded.append([rows, batch])
                 iteration.has_ended = number == length and index == count
                 self._divider.note_read(iteration, _Batch(rows))
