@@ -197,7 +197,7 @@ def test_a_preempted_hub_is_requeued_and_a_cancelled_one_is_not(slurm: Cluster, 
     assert (state, requeues) == ("CANCELLED", 0)
 
 
-def test_early_stopping_ends_the_run_and_a_second_hub_is_refused(slurm: Cluster, tmp_path: Path) -> None:
+def test_early_stopping_ends_the_run_and_a_second_hub_has_no_work(slurm: Cluster, tmp_path: Path) -> None:
     script = Path(__file__).parents[1] / "support" / "stopping_learner.py"
     hub = slurm.submit(tmp_path, "hub.sbatch it --wait-for 2")
     array = slurm.submit(tmp_path, "learners.sbatch it -- python", str(script))
@@ -207,5 +207,5 @@ def test_early_stopping_ends_the_run_and_a_second_hub_is_refused(slurm: Cluster,
     assert first == second
 
     again = slurm.submit(tmp_path, "hub.sbatch it")
-    assert again.wait() == ("FAILED", 2, 0)
+    assert again.wait() == ("COMPLETED", 0, 0)
     assert_mentions(again.output, "model.safetensors", "another run name")
