@@ -208,4 +208,4 @@ def test_early_stopping_ends_the_run_and_a_second_hub_has_no_work(slurm: Cluster
 
     again = slurm.submit(tmp_path, "hub.sbatch it")
     assert again.wait() == ("COMPLETED", 0, 0)
-    assert_mentions(again.output, "model.safetensors", "another run name")
+    assert_mentions(again.output, "model.safetensors", "already finished", "--run")
