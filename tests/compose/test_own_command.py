@@ -30,8 +30,9 @@ class Model(lightning.LightningModule):
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters(), lr=0.01)
 
+rows = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))  # a shared job needs the same rows
 model, trainer = Model(), lightning.Trainer(max_steps=120, logger=False, enable_checkpointing=False)
-trainer.fit(model, torch.utils.data.DataLoader(torch.randn(400, 4), batch_size=4, shuffle=True))
+trainer.fit(model, torch.utils.data.DataLoader(rows, batch_size=4, shuffle=True))
 pathlib.Path(socket.gethostname() + ".result").write_text(str(model.layers[0].weight.tolist()))
 """
 SLOW_SAVER = """
