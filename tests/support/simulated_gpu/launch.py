@@ -47,6 +47,8 @@ def main(arguments: list[str]) -> None:
         "USE_HUB_KERNELS": "0",  # transformers would download kernels for a real GPU
         "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE / "site"), os.environ.get("PYTHONPATH")])),
     }
+    # There is no driver from which `diloco up` could learn of the devices, and divide them among its learners.
+    environment.setdefault("CUDA_VISIBLE_DEVICES", "0,1")
     os.execvpe(command[0], command, environment)  # noqa: S606
 
 
