@@ -27,6 +27,8 @@ rows = [{{"x": torch.full((4,), row / {ROWS}), "row": row}} for row in range({RO
 steps = 0
 # The last second of a killed learner is repeated, as are a stream's last batches, so these runs must not be too short.
 row_seconds = 0.03 if {{"killed", "stream"}} & set(traits) else 0.01
+# More ranks would shorten the run, but not the time for which a learner repeats rows while the other one finishes.
+row_seconds *= int(os.environ.get("WORLD_SIZE", 1))
 if "uneven" in traits and os.environ["DILOCO_COPY"] == "2":
     row_seconds *= 3
 
