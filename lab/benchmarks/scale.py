@@ -37,9 +37,8 @@ WARM_UP_ROUNDS = FRAGMENTS + 2
 MEASURED_SECONDS = 2.0
 """Minimum measurement time. At least one full synchronization is measured."""
 PATIENCE_SECONDS = 600.0
-CHECKPOINT_ROUND = WARM_UP_ROUNDS + FRAGMENTS + 3
-"""Shortly after the measured synchronization."""
-DISK_BYTES, RECOVERY_DISK_BYTES = 14, 35
+DISK_BYTES = 14
+RECOVERY_DISK_BYTES = 51
 """Disk space per parameter that a run may need, without and with a recovery."""
 TMPFS_BYTES = 16
 """Memory per parameter if the syncer cannot spill, not counting its files."""
@@ -119,7 +118,7 @@ def _measure(parameters: int, learners: int, memory_gb: float, *, recover: bool)
             *("--init", zeros),
             *("--memory-gb", memory_gb),
             *("--steps", 10**9),
-            *("--checkpoint-every", CHECKPOINT_ROUND if recover else 0),
+            *("--checkpoint-every", 0),
             *("--max-lead", 0),
             *("--quorum", learners),
             *("--fragments", FRAGMENTS),
@@ -155,9 +154,13 @@ class _Run:
         }
 
     def recover(self) -> dict[str, float]:
-        """Merge every fragment during a checkpoint, then kill the syncer, recover it, and stop it with an export."""
-        last = self._scripted.last_round = CHECKPOINT_ROUND + FRAGMENTS
-        self._run_until(lambda: len(self._events("merged")) > last and self._events("checkpoint"))
+        """Merge during and after a checkpoint, then kill the syncer, recover it, and stop it with an export."""
+        # A long log forces a checkpoint after about 30 synchronizations. A periodic one could take an hour to come,
+        # because the syncer limits their rate.
+        self._run_until(lambda: self._events("checkpoint"))
+        last = self._scripted.newest_round + FRAGMENTS
+        self._scripted.last_round = last
+        self._run_until(lambda: len(self._events("merged")) > last)
         row = {"checkpoint_seconds": self._events("checkpoint")[0]["seconds"]}
         versions = {event["fragment"]: event["version"] for event in self._events("merged")}
         began = time.perf_counter()
