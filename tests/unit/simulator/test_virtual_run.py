@@ -78,10 +78,15 @@ def test_the_same_seed_gives_the_same_tape_and_the_tape_the_same_decisions(
     for _ in range(2):
         tape = tmp_path_factory.mktemp("tape")
         members = members_of(plan, FailureModel(), seed, 50_000)
-        counted(members, tape, latency_seconds=plan.latency_seconds, seed=seed)
+        outcome = counted(members, tape, latency_seconds=plan.latency_seconds, seed=seed)
         tapes.append(tape)
     assert lines(tapes[0]) == lines(tapes[1])
-    assert replay_decisions(read_tape(tapes[0])).merges >= 20
+    replayed = replay_decisions(read_tape(tapes[0]))
+    assert replayed.complete
+    assert replayed.merges == outcome.metrics.merges > 0
+    # A run skips rounds if its learners are absent, or if a round trip takes most of the sync interval.
+    if not plan.absent and plan.latency_seconds < 1:
+        assert replayed.merges >= 20
 
 
 def test_a_trained_run_has_the_bits_of_its_seed_and_another_seed_others(tmp_path: Path) -> None:
