@@ -83,7 +83,7 @@ def test_the_same_seed_gives_the_same_tape_and_the_tape_the_same_decisions(
     assert lines(tapes[0]) == lines(tapes[1])
     replayed = replay_decisions(read_tape(tapes[0]))
     assert replayed.complete
-    assert replayed.merges == outcome.metrics.merges > 0
+    assert 0 < replayed.merges == outcome.metrics.merges
     # A run skips rounds if its learners are absent, or if a round trip takes most of the sync interval.
     if not plan.absent and plan.latency_seconds < 1:
         assert replayed.merges >= 20
