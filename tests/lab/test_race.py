@@ -138,6 +138,18 @@ def test_a_result_counts_repeated_rows_and_times_from_the_first_step() -> None:
     assert (cut.is_cut, cut.training_seconds, cut.command_seconds) == (True, 40, 45)
 
 
+@pytest.mark.parametrize(("method", "rows"), [("ddp", 4), ("decoupled", 2)])
+def test_a_step_logged_after_the_end_counts_only_for_ddp(method: str, rows: int) -> None:
+    events = [
+        Event(kind="launched", seconds=100),
+        Event(kind="started", seconds=105),
+        Event(kind="step", seconds=106, rows=(0, 1)),
+        Event(kind="finished", seconds=106),
+        Event(kind="step", machine="far", seconds=106.01, rows=(2, 3)),
+    ]
+    assert result_of(replace(TRIAL, method=method), events, 40, lambda _: 2.0).distinct_rows == rows
+
+
 @pytest.mark.parametrize(
     ("peer", "ours", "expected"),
     [

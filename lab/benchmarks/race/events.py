@@ -72,7 +72,9 @@ def result_of(
     is_cut = "finished" not in times
     end = times.get("finished", start + limit_seconds)
     elapsed = {kind: round(seconds - start, 2) for kind, seconds in times.items() if seconds <= end}
-    steps = [event for event in events if event.kind == "step" and event.seconds <= end]
+    # DDP's final model includes the far machine's last gradients, even if it logs that step after the clock stops.
+    all_steps_count = trial.method == "ddp" and not is_cut
+    steps = [event for event in events if event.kind == "step" and (all_steps_count or event.seconds <= end)]
     snapshots = [event for event in events if event.kind == "snapshot" and event.seconds <= end]
     if trial.seed == TUNING_SEED:
         snapshots = snapshots[-1:]  # these curves are never drawn
