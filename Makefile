@@ -198,7 +198,7 @@ test-gpu-smoke:
 
 # Run the property tests with ten times as many, newly drawn examples.
 test-search: setup
-	$(BIN)/pytest -m hypothesis --hypothesis-profile=search --timeout=3600
+	$(BIN)/pytest -n $(WORKERS) -m hypothesis --hypothesis-profile=search --timeout=3600
 
 # Simulate 1,000 schedules of message loss, partitions, crashes and joins in virtual time.
 test-network: setup
