@@ -35,7 +35,10 @@ def write_report(source: RunSource, to: Path | None = None) -> list[Path]:
         write_text(paths[0], render_report(source))
         if folder and (evaluations := folder.evaluations()):
             paths.append(folder.path / "metrics.csv")
-            with replacing(paths[1]) as aside, aside.open("w", newline="", encoding="utf-8") as file:
+            with (
+                replacing(paths[1]) as temporary,
+                temporary.open("w", newline="", encoding="utf-8", errors="backslashreplace") as file,
+            ):
                 table = csv.DictWriter(file, COLUMNS, restval=0.0, extrasaction="ignore")
                 table.writeheader()
                 table.writerows(evaluations)

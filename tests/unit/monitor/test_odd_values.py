@@ -245,6 +245,7 @@ WHERE = [(name, field) for name, row in FILES.items() for field in row] + [(name
 
 @example(place=("summary.json", "state"), value="odd")  # `diloco status --watch` must not wait for such a run
 @example(place=("summary.json", "learners"), value=[{"name": "a", "tokens_reported": 10**400, "inner_seconds": 1.0}])
+@example(place=("evaluations.jsonl", "part"), value="\ud800")  # UTF-8 cannot encode it for metrics.csv
 @given(place=st.sampled_from(WHERE), value=JSON | st.just([[[]]]))
 @settings(max_examples=examples(40))
 def test_whatever_is_in_a_run_s_files_is_shown_or_named_in_one_message(
