@@ -30,7 +30,7 @@ SOURCES = [
 CODE = [path for path in SOURCES if "tests" not in path.relative_to(ROOT).parts]
 PROSE = re.compile(r'"""(?:.|\n)*?"""|#.*')
 FILES = {path.name for path in [*PAGES, *SOURCES, *(ROOT / "compose").iterdir(), *(ROOT / "deploy").rglob("*")]}
-MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py", "my-config.yaml", "sft.yaml", "dpo.yaml"}
+MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py", "my-config.yaml", "my-values.yaml", "sft.yaml", "dpo.yaml"}
 OTHERS_OPTIONS = {
     "--set",
     "--standalone",
