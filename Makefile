@@ -27,7 +27,7 @@ WITHOUT_SIMULATIONS := $(addprefix --ignore=,$(SIMULATIONS))
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-simulations test-slow test-slow-part check setup test-storage test-throttled test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes upgrade-fixtures clean
+.PHONY: help run test test-fast test-simulations test-slow test-slow-smoke check setup test-storage test-throttled test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes upgrade-fixtures clean
 
 help:            ## list the common targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "%-17s %s\n", $$1, $$2}'
@@ -57,9 +57,9 @@ test-simulations: setup ## test whole runs in virtual time, and the lab
 test-slow: setup ## run the remaining long tests: faults, insiders, meshes, commands and simulations
 	$(BIN)/pytest $(SHARED) -m 'slow and not tools'
 
-# Like test-slow, but only a sixth of it, which changes with every commit.
-test-slow-part: setup
-	$(BIN)/pytest $(SHARED) -m 'slow and not tools' --part $$((0x$$(git rev-parse HEAD | cut -c1-7)))
+# Like test-slow, but only a few end-to-end runs.
+test-slow-smoke: setup
+	$(BIN)/pytest -n 2 -m 'slow and smoke' tests/system
 
 check: setup     ## check lint, format, import rules and types
 	$(BIN)/ruff check .

@@ -24,8 +24,6 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 if "SIMULATED_GPU" not in os.environ and "TEST_ON_GPU" not in os.environ:  # see `make test-gpu`
     os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the default device would depend on the machine
 
-PARTS = 6
-
 
 class RootIsNotAPackage:
     """Keeps pytest from importing the checkout's __init__.py, which fails if the folder's name is not an identifier.
@@ -42,10 +40,6 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(RootIsNotAPackage())
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", type=int, help=f"run only one of {PARTS} parts of the files: this number modulo {PARTS}")
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the garbage collector from scanning the imported modules and the collected tests again and again."""
@@ -59,11 +53,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Apply --part, and order the files. They stay whole, because their tests share expensive fixtures."""
-    if (part := config.getoption("part")) is not None:
-        others = {item for item in items if zlib.crc32(item.path.name.encode()) % PARTS != part % PARTS}
-        config.hook.pytest_deselected(items=list(others))
-        items[:] = [item for item in items if item not in others]
+    """Order the files. They stay whole, because their tests share expensive fixtures."""
     if hasattr(config, "workerinput"):
         interleave_suites(items)
 

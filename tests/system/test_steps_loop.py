@@ -28,6 +28,7 @@ def command(kind: str, ranks: int = 1) -> list[str]:
     return [sys.executable, *(torchrun if ranks > 1 else ()), steps_script.__file__, kind]
 
 
+@pytest.mark.smoke
 def test_loader_workers_read_each_row_once(tmp_path: Path) -> None:
     with Process(tmp_path, *UP, "--learners=2", f"--broker-port={free_port()}", "--", *command("workers")) as up:
         assert up.wait(200) == 0, up.output[-3000:]
@@ -63,6 +64,7 @@ def test_the_hub_warns_about_different_learning_rates(tmp_path: Path) -> None:
     assert "learner-2 has peaked at 0.01 so far, but that of learner-1 at 0.1;" in warning
 
 
+@pytest.mark.smoke
 def test_one_command_starts_continues_and_ends_a_run(tmp_path: Path) -> None:
     up = (*UP, "--learners=1", f"--broker-port={free_port()}", "--", *command("long"))
     folder = RunFolder(tmp_path / "runs/it")
