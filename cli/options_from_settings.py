@@ -15,9 +15,20 @@ from typing import Any, TypeVar, Union, get_args, get_origin
 
 import click
 
-from ..common.config import ADAPTIVE, DERIVED, SHORTEST, SYNC_EVERY_NAMES, Settings, choices, flag
+from ..common.config import (
+    ADAPTIVE,
+    DEPRECATED_ADOPT,
+    DERIVED,
+    SHORTEST,
+    SYNC_EVERY_NAMES,
+    AdoptName,
+    Settings,
+    choices,
+    flag,
+)
 from ..common.durations import parse_duration
 from ..common.errors import SettingError
+from ..common.process.stdio import echo
 from ..common.redaction import KeySource, key_source
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -108,6 +119,16 @@ class _Duration(click.ParamType):  # type: ignore[type-arg]  # as above
             return self.fail(f"{error}.", param, ctx)
 
 
+class _Adoption(click.Choice):  # type: ignore[type-arg]  # as above
+    """The choices of --adopt. The deprecated one is accepted with a warning, but not listed."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value == DEPRECATED_ADOPT:
+            echo(f"warning: --adopt {value} is deprecated, and now means rebase, the default; omit it", err=True)
+            value = "rebase"
+        return super().convert(value, param, ctx)
+
+
 class KeyOption(click.ParamType):  # type: ignore[type-arg]  # as above
     name = "path|text"
 
@@ -119,7 +140,7 @@ def _click_type(hint: Any) -> Any:
     if hint == KeySource | None:
         return KeyOption()
     if names := choices(hint):
-        return click.Choice(names)
+        return _Adoption(names) if hint == AdoptName else click.Choice(names)
     if get_origin(hint) in (Union, UnionType):
         (hint,) = (part for part in get_args(hint) if part is not NoneType)
     return PATH if hint is Path else hint

@@ -71,7 +71,10 @@ MAX_TENSORS = 100_000
 DEFAULT_KEEP_GB = 10.0
 KEEP_GB_BOUNDS = {"at_least": 0, "at_most": 10**6}
 HEARTBEAT_SECONDS = 1.0
-"""Interval between the syncer's heartbeats."""
+"""Interval between the heartbeats of the syncer, and of each learner. Very short steps shorten it."""
+HEARTBEAT_STEPS = 64
+MIN_HEARTBEAT_SECONDS = 0.2
+"""A heartbeat is also due after HEARTBEAT_STEPS steps, but no sooner than MIN_HEARTBEAT_SECONDS after the last."""
 SLOWEST_BYTES_PER_SECOND = 2**17
 """The slowest transfer to allow for. A timeout grows by the transfer's size divided by this."""
 SLOWEST_LOCAL_BYTES_PER_SECOND = 10**7
@@ -106,10 +109,10 @@ CODEC_NAMES = ["f32", "bf16", "int8", "int4"]
 """Names of the codecs in common/tensors/codec.py, listed here so that this module needs no torch. `register` adds to
 the list."""
 CodecName = Annotated[str, CODEC_NAMES]
-AdoptName = Literal["overwrite", "rebase", "hybrid"]
-HYBRID_STEPS = 4
-"""With --adopt hybrid, a learner keeps up to this many steps taken since its delta, on top of the merged fragment. With
-more, all are overwritten. Keeping them lowered the loss after one step, and raised it after 16."""
+ADOPT_NAMES = ("rebase", "overwrite")
+AdoptName = Annotated[str, ADOPT_NAMES]
+DEPRECATED_ADOPT = "hybrid"
+"""The default of --adopt up to version 0.9.0, whose runs have stored it. It now means rebase."""
 Divide = Literal["batch", "steps"]
 InnerOptimizerName = Literal["adamw", "muon"]
 PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
@@ -316,10 +319,9 @@ class RunSettings(Settings):
     outer_momentum: float = setting(0.0, at_least=0, at_most=0.999)
     """Nesterov momentum of the outer optimizer. 0 = none; other values gave no clear gain in runs of up to 200 rounds.
     It lengthens the step, so lower --outer-lr with it, or pass --flatten-gain 0."""
-    adopt: AdoptName = "hybrid"
-    """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
-    contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
-    overwrite."""
+    adopt: AdoptName = "rebase"
+    """How a learner applies a merged fragment. rebase: if its delta was in the merge, it keeps the steps that it has
+    taken since. overwrite: it discards those steps, as in the paper."""
     divide: Divide = "batch"
     """What learners that share a job divide. batch: each takes every step, on its share of the micro-batches and, if
     those are too few, of their rows. steps: each keeps whole batches and takes fewer steps, with a later decay of the
@@ -334,6 +336,8 @@ class RunSettings(Settings):
     """Whether the learners divide the job of the first learner's script among themselves."""
 
     def __post_init__(self) -> None:
+        if self.adopt == DEPRECATED_ADOPT:
+            object.__setattr__(self, "adopt", "rebase")
         super().__post_init__()
         check_name("--run", self.run)
         if self.start_step >= self.steps:
@@ -345,6 +349,11 @@ class RunSettings(Settings):
     def adapts(self) -> bool:
         """Whether the syncer may change the sync interval (H) during the run."""
         return self.sync_every in SYNC_EVERY_NAMES
+
+    @property
+    def rebases(self) -> bool:
+        """Whether the contributors to a merge keep the steps that they take until its result arrives."""
+        return self.adopt == "rebase"
 
     @property
     def min_sync_every(self) -> int:
@@ -375,10 +384,6 @@ class RunSettings(Settings):
         most = SHORTEST_FRAGMENTS if self.sync_every == SHORTEST else USUAL_SYNC_EVERY
         return min(max(parameters // FRAGMENT_PARAMETERS, fewest), most, tensors)
 
-    def rebases(self, steps: int) -> bool:
-        """Return whether a learner that adopts a merge keeps the `steps` that it has taken since its delta."""
-        return self.adopt == "rebase" or (self.adopt == "hybrid" and steps <= HYBRID_STEPS)
-
     def starting_at(self, fraction: float) -> RunSettings:
         """Return the settings of a run that skips at least this part of its steps, but never the last step."""
         step = min(round(fraction * self.steps), self.steps - 1)
@@ -402,6 +407,17 @@ class RunSettings(Settings):
     def resolved_overlap(self, fragments: int) -> int:
         """Return how many rounds may be open at once: --overlap, limited to `fragments` - 1, but at least 1."""
         return 1 if fragments == 1 else min(self.overlap, fragments - 1)
+
+
+def heartbeat_interval(step_seconds: float, usual_seconds: float) -> float:
+    """Return the seconds until the next heartbeat. `step_seconds` is 0 until a step has been timed.
+
+    Heartbeats correct each learner's share of the batch and its position in the schedule. With steps of 3 ms, one per
+    second would leave hundreds of steps to the estimates from the first two.
+    """
+    if not step_seconds:
+        return usual_seconds
+    return min(usual_seconds, max(MIN_HEARTBEAT_SECONDS, HEARTBEAT_STEPS * step_seconds))
 
 
 def allows_more_time(max_time: float, before: float) -> bool:

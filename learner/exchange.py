@@ -31,7 +31,7 @@ class ModelExchange:
         """The published version of each fragment that was last applied. The next delta is measured from it."""
         self._mailbox = mailbox
         self._captures: dict[int, Capture] = {}
-        """The last uploaded copy of each fragment, if --adopt may add the training since then to the merged version."""
+        """The last uploaded copy of each fragment, for adding the training since then to the merged version."""
 
     @property
     def versions(self) -> tuple[int, ...]:
@@ -128,22 +128,23 @@ class ModelExchange:
         return None
 
     def _would_lose_outage_work(self, arrival: Arrival) -> bool:
-        if not arrival.is_delayed or self.settings.adopt == "rebase":  # a rebase keeps any number of steps
+        """Return whether --adopt overwrite would discard the work of an outage. A rebase keeps it anyway."""
+        if self.settings.rebases or not arrival.is_delayed:
             return False
         return self.counters.has_outrun(arrival.fragment, arrival.public.version, arrival.own)
 
     def _may_rebase(self, arrival: Arrival, capture: Capture) -> bool:
         """Return whether to add the training since the uploaded copy `capture` to the received version `arrival`.
 
-        That requires that the copy was merged into this version, and that --adopt allows it.
+        That requires that the copy was merged into this version. Averaged buffers, such as the statistics of batch
+        norm, are always overwritten: adding a difference could make a variance negative.
         """
-        if arrival.own != capture.until or self.plan.fragments[arrival.fragment].is_averaged:
-            return False
-        return self.settings.rebases(self.counters.now.steps - capture.until.steps)
+        was_merged = arrival.own == capture.until
+        return was_merged and not self.plan.fragments[arrival.fragment].is_averaged
 
     def _keeps_capture(self, call: Call) -> bool:
         """Return whether a rebase may need the copy that answers `call`. No training follows a final call."""
-        return self.settings.rebases(0) and not call.is_final
+        return self.settings.rebases and not call.is_final
 
     def _capture(self, call: Call) -> Capture:
         fragment = self.plan.fragments[call.fragment]

@@ -21,9 +21,7 @@ MIN_CYCLE_STEPS = 2
 """Minimum steps between two merges of a fragment: a learner takes one to send a delta, and one to apply the merge."""
 
 
-def merged_share(
-    settings: RunSettings, sync_every: int, delay_steps: float, upload_steps: float, slowdown: float = 1.0
-) -> float:
+def merged_share(settings: RunSettings, sync_every: int, delay_steps: float, upload_steps: float) -> float:
     """Estimate the share of a learner's work that reaches the model, if its deltas arrive in time.
 
     An update overwrites the steps since the delta was computed, unless the learner rebases. With H = 24 and a delay
@@ -35,10 +33,9 @@ def merged_share(
         sync_every: The run's current sync interval H.
         delay_steps: Global steps from computing a delta to applying the merge, including one step of the learner.
         upload_steps: Global steps that it takes to upload one delta of every fragment.
-        slowdown: Global steps in one step of its own. Hybrid adoption counts a learner's own steps.
     """
     cycle_steps = max(MIN_CYCLE_STEPS, sync_every)
-    keeps_steps = delay_steps < cycle_steps and settings.rebases(math.ceil(delay_steps / slowdown))
+    keeps_steps = settings.rebases and delay_steps < cycle_steps
     kept = 1.0 if keeps_steps else max(0.0, 1 - delay_steps / cycle_steps)
     uplink_steps = UTILIZATION * sync_every
     return kept * uplink_steps / max(uplink_steps, upload_steps)

@@ -10,7 +10,7 @@ from decoupled_diloco.cli.environment import EnvironmentGroup
 
 from .bench import bench
 from .race import race
-from .same_job import pretraining, same_job, scaling
+from .same_job import fast_steps, pretraining, same_job, scaling
 from .simulate import compare, replay, simulate
 
 
@@ -18,7 +18,7 @@ from .simulate import compare, replay, simulate
     "diloco-lab",
     cls=EnvironmentGroup,
     context_settings={"max_content_width": 110},
-    commands=[simulate, compare, same_job, pretraining, scaling, race, bench, replay],
+    commands=[simulate, compare, same_job, fast_steps, pretraining, scaling, race, bench, replay],
 )
 def group() -> None:
     """Simulate runs, reproduce the published results, and measure performance.

@@ -1,4 +1,4 @@
-"""`diloco-lab same-job`, `pretraining` and `scaling`: one machine against several learners that share its job."""
+"""`diloco-lab same-job`, `fast-steps`, `pretraining` and `scaling`: one machine against learners that share its job."""
 
 from __future__ import annotations
 
@@ -37,12 +37,18 @@ _out_option = click.option(
 @_out_option
 @click.option("--half", is_flag=True, help="Add a control: one trainer that uses half of each batch.")
 @click.option("--divide-steps", is_flag=True, help="Also train with --divide steps.")
+@click.option(
+    "--round-trip-steps",
+    type=click.IntRange(0),
+    help="Let steps take 20 ms, and a round trip to the hub this many steps. By default, merges take no time.",
+)
 def same_job(
     names: tuple[str, ...],
     learners: tuple[int, ...],
     seeds: tuple[int, ...],
     data: Path | None,
     out: Path,
+    round_trip_steps: int | None,
     *,
     half: bool,
     divide_steps: bool,
@@ -67,10 +73,35 @@ def same_job(
         trials.append(Trial(name, "alone", 1, seed))
         if half:
             trials.append(Trial(name, "half", 1, seed))
-        trials += [Trial(name, "default", count, seed) for count in learners]
+        trials += [Trial(name, "default", count, seed, round_trip_steps=round_trip_steps) for count in learners]
         if divide_steps:
-            trials += [Trial(name, "steps", count, seed) for count in learners]
+            trials += [Trial(name, "steps", count, seed, round_trip_steps=round_trip_steps) for count in learners]
     echo(improvement_table(_train_missing(trials, out / "same-job.jsonl", data)))
+
+
+@click.command("fast-steps")
+@click.option(
+    "--seed",
+    "seeds",
+    type=click.IntRange(0),
+    multiple=True,
+    default=(21, 22, 23),
+    show_default=True,
+    help="Repeatable.",
+)
+@_out_option
+def fast_steps(seeds: tuple[int, ...], out: Path) -> None:
+    """Measure what it costs if a merge takes many steps, as with GPUs on a home link.
+
+    Four jobs of `same-job` are trained alone, by learners without a delay, and by far or thinly connected ones. This
+    takes about 15 minutes per seed on one core, and needs the huggingface and test-extras extras. Results are appended
+    to OUT/fast-steps.jsonl, so the same command resumes after an interruption.
+
+    Example: diloco-lab fast-steps --seed 21
+    """
+    from ..experiments.fast_steps import table, trials
+
+    echo(table(_train_missing(trials(seeds), out / "fast-steps.jsonl")))
 
 
 @click.command()

@@ -24,7 +24,7 @@ from decoupled_diloco.learner.data.row_division import row_limit_of
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.state.identity import Identity, Script
-from decoupled_diloco.monitor.plan.request import parse_machines
+from decoupled_diloco.monitor.plan.request import Machine, parse_machines
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
@@ -47,6 +47,10 @@ SETTINGS: Mapping[Method, Mapping[str, Any]] = {
     "momentum": {"outer_lr": 0.7, "outer_momentum": 0.4},
 }
 MICRO_BATCH_SECONDS, STEP_JITTER = 0.5, 0.05
+FAST_STEP_SECONDS = 0.02
+"""The duration of a learner's step in a trial with a round trip, as on a GPU."""
+NEAR_LATENCY_SECONDS = 1e-4
+INT4_BYTES = 0.52
 EVALUATION_BATCH = 125
 
 
@@ -59,6 +63,13 @@ class Trial(NamedTuple):
     seed: int
     batch_size: int | None = None
     """The batch size of a control, if it is not the script's."""
+    round_trip_steps: int | None = None
+    """The round trip to the hub, in a learner's steps, which then take FAST_STEP_SECONDS. If None, steps are so long
+    that merges take no time."""
+    far_learners: int | None = None
+    """How many learners have that round trip, if not all of them."""
+    transfer_steps: int | None = None
+    """The steps that each learner's link needs to carry one delta of the whole model, if its rate is limited."""
 
 
 class Result(NamedTuple):
@@ -71,9 +82,13 @@ class Result(NamedTuple):
     initial_loss: float | None = None
     """Held-out loss before training. Only the trial alone measures it."""
     virtual_seconds: int | None = None
-    """The duration of a run, in which a micro-batch takes MICRO_BATCH_SECONDS."""
+    """The duration of a run, in which a micro-batch takes MICRO_BATCH_SECONDS unless the trial has a round trip."""
     bytes_sent: int | None = None
     """The payloads on all learners' links, in both directions."""
+    merged_share: float | None = None
+    """The share of all learners' rows that was merged, according to the syncer."""
+    sync_every: int | None = None
+    """The sync interval at the end of the run."""
 
 
 def train(job: TrainingJob, trial: Trial, text: Path | None = None) -> Result:
@@ -127,6 +142,9 @@ def _train_alone(job: TrainingJob, problem: Problem, rows_per_step: int) -> None
 def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
     """Train `problem.model` as the first learner of a run, which leaves the final weights in it."""
     dataset = problem.train[0]
+    micro_batch_seconds = MICRO_BATCH_SECONDS
+    if trial.round_trip_steps is not None:
+        micro_batch_seconds = FAST_STEP_SECONDS * trial.learners / job.accumulation_steps
 
     def script(optimizer: torch.optim.Optimizer, me: ScriptedLearner) -> None:
         session = me.session
@@ -136,7 +154,7 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
         for micro_batches in session.steps(DataLoader(row_numbers, micro_batch, shuffle=True)):
             rows = torch.cat(micro_batches).tolist()  # one pass gives the same gradient, sooner
             loss = train_step(problem._replace(model=me.model), optimizer, rows, session.learning_rate(job.rate))
-            me.spend(len(rows) / micro_batch * MICRO_BATCH_SECONDS * (1 + jitter.uniform(-STEP_JITTER, STEP_JITTER)))
+            me.spend(len(rows) / micro_batch * micro_batch_seconds * (1 + jitter.uniform(-STEP_JITTER, STEP_JITTER)))
             session.step(tokens=len(rows), loss=loss)
 
     settings, layout = RunSettings(seed=trial.seed, **SETTINGS[trial.method]), layout_of(problem.model)
@@ -147,9 +165,7 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
     )
     config = SyncerConfig(settings=settings, task=None, directory=Path(), learners=trial.learners, open_length=True)
     rounds = Rounds(settings, [fragment.parameters for fragment in plan.fragments], TERM)
-    machines = {f"learner-{number}": each for number, each in parse_machines(job.machines, trial.learners).items()}
-    path = NetworkPath(megabit=job.link_mbit, machines=machines)
-    network = VirtualNetwork(config, rounds, FragmentStore(initial, TERM), path)
+    network = VirtualNetwork(config, rounds, FragmentStore(initial, TERM), _path_of(job, trial, problem.model))
     declared = Job(
         epochs=job.epochs, dataset_size=len(dataset), batch_size=job.batch_size, accumulation=job.accumulation_steps
     )
@@ -162,13 +178,33 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> Result:
         learners.append(ScriptedLearner(network, me, partial(script, optimizer), model, optimizer))
         network.at(0.0, learners[-1].link.start)
     network.run()
+    tokens = rounds.accounts.ledger.total()
     return Result(
         loss=held_out_loss(problem),
         steps=max(learner.session.local_steps for learner in learners),
         rows=round(max(learner.session.adapter.tokens for learner in learners) / (job.steps * job.batch_size), 3),
         virtual_seconds=round(network.now),
         bytes_sent=sum(learner.link.up.bytes + learner.link.down.bytes for learner in learners),
+        merged_share=round(tokens.merged / tokens.reported, 3),
+        sync_every=rounds.clock.schedule.H,
     )
+
+
+def _path_of(job: TrainingJob, trial: Trial, model: nn.Module) -> NetworkPath:
+    """Return the learners' links: those of the job, with the trial's round trip and rate."""
+    machines = {f"learner-{number}": each for number, each in parse_machines(job.machines, trial.learners).items()}
+    path = NetworkPath(megabit=job.link_mbit, machines=machines)
+    if trial.round_trip_steps is None:
+        return path
+    if trial.transfer_steps:
+        parameters = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+        path = replace(path, megabit=parameters * INT4_BYTES * 8e-6 / (trial.transfer_steps * FAST_STEP_SECONDS))
+    round_trip_seconds = trial.round_trip_steps * FAST_STEP_SECONDS
+    if trial.far_learners is None:
+        return replace(path, latency_seconds=max(NEAR_LATENCY_SECONDS, round_trip_seconds / 2))
+    far_machine = Machine(rtt_ms=1000 * round_trip_seconds)
+    far = {f"learner-{trial.learners - number}": far_machine for number in range(trial.far_learners)}
+    return replace(path, latency_seconds=NEAR_LATENCY_SECONDS, machines=machines | far)
 
 
 def append_result(file: Path, trial: Trial, result: Result) -> None:
@@ -188,9 +224,11 @@ def improvement_table(results: Mapping[Trial, Result]) -> str:
     """Return a Markdown table of how far each method lowers the loss, as a share of how far the script does alone."""
     runs: defaultdict[tuple[str, int], list[tuple[float, ...]]] = defaultdict(list)
     for trial, result in results.items():
-        alone = results.get(trial._replace(method="alone", learners=1))
+        alone = results.get(Trial(trial.job, "alone", 1, trial.seed))
         if trial.method in ("default", "steps", "half") and alone is not None and alone.initial_loss and result.rows:
             job = f"{trial.job}, --divide steps" if trial.method == "steps" else trial.job
+            if trial.round_trip_steps is not None:
+                job += f", round trip of {trial.round_trip_steps} steps"
             runs[job, trial.learners].append((alone.initial_loss, alone.loss, result.loss, result.rows))
     lines = [
         "| Job | Learners | Seeds | Before | Alone | Final | Improvement | Rows of the busiest |",

@@ -171,7 +171,7 @@ class CountingTrainee:
         is_outrun = arrival.is_delayed and self._counters.has_outrun(arrival.fragment, arrival.public.version, until)
         kept = None
         if not reset and until is not None and until == arrival.own:
-            kept = until if is_outrun or self._rebases(self._counters.now.steps - until.steps) else None
+            kept = until if is_outrun or self._rebases else None
         self._anchors[arrival.fragment] = arrival.public
         self._counters.adopted(arrival.fragment, arrival.public.version, kept)
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from ...common.config import HEARTBEAT_SECONDS
+from ...common.config import HEARTBEAT_SECONDS, MIN_HEARTBEAT_SECONDS, heartbeat_interval
 from ...common.data.corpus import DataReport
 from ...common.log import get_logger
 from ...common.net.messages import (
@@ -42,8 +42,6 @@ HURRY_SECONDS = 1.0
 """How long a learner waits for its last messages to be sent when it leaves because of an error or Ctrl-C."""
 ABSENT_SECONDS = 1.0
 """How long a leaving learner waits for an unreachable broker before it exits without a Goodbye."""
-MIN_REPORT_SECONDS = 0.2
-"""A learner that reads shards sends a heartbeat with each delta, but at most this often."""
 ROW_COUNTS_GROWTH = 1.05
 ROW_COUNTS_SECONDS = 60.0
 """Row counts are sent when the steps have grown by ROW_COUNTS_GROWTH, or else after ROW_COUNTS_SECONDS."""
@@ -98,7 +96,7 @@ class HeartbeatReporter:
         if not self._has_reported_speed:
             self._due = 0.0
         elif self._mailbox.work.shard_queues:  # or a crash would make others repeat rows that were merged
-            self._due = min(self._due, self._sent_at + MIN_REPORT_SECONDS)
+            self._due = min(self._due, self._sent_at + MIN_HEARTBEAT_SECONDS)
 
     def due(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[LearnerHeartbeat | Stop]:
         if not self._is_member:
@@ -117,11 +115,11 @@ class HeartbeatReporter:
         if report is not None and report.is_waiting and report != self._was_waiting_with:
             # A reader that continues without a lease changes its report with each batch.
             has_just_run_out = self._was_waiting_with is None
-            self._due = min(self._due, now if has_just_run_out else self._sent_at + MIN_REPORT_SECONDS)
+            self._due = min(self._due, now if has_just_run_out else self._sent_at + MIN_HEARTBEAT_SECONDS)
         self._was_waiting_with = report if report is not None and report.is_waiting else None
         if now >= self._due:
             self._sent_at = now
-            self._due = now + HEARTBEAT_SECONDS
+            self._due = now + heartbeat_interval(status.times.step_seconds if status else 0.0, HEARTBEAT_SECONDS)
             # Read first, so that the heartbeat that precedes a Stop includes the learner's last step.
             wants_stop = self._mailbox.wants_stop
             yield self._heartbeat(model, traffic, now)

@@ -12,12 +12,11 @@ import subprocess
 from collections.abc import Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
 from itertools import product
-from typing import get_args
 
 import torch
 from torch import Tensor, nn
 
-from ...common.config import AdoptName, RunSettings
+from ...common.config import ADOPT_NAMES, RunSettings
 from ...common.errors import Malformed, SettingError
 from ...common.net.frames import split
 from ...common.net.messages import Call, Update
@@ -99,7 +98,7 @@ def check_data_path(device: torch.device) -> Check:
     name = device_name(device)
     about = f"{name} ({'asynchronous' if is_asynchronous(device) else 'blocking'} copies)"
     metrics = {"device": name}
-    for codec, adopt in product(CODECS, get_args(AdoptName)):
+    for codec, adopt in product(CODECS, ADOPT_NAMES):
         try:
             with ThreadPoolExecutor(1) as network:
                 learner = _Learner(RunSettings(codec_up=codec, codec_down=codec, adopt=adopt), device)
@@ -187,7 +186,7 @@ class _Learner:
         if public is None or not torch.equal(public.vector.cpu(), merged):
             return "decoded update"
         exchange.adopt([Arrival(index, TERM, public, own=capture.until)], reset=False)
-        adopted = later - theta + merged if self.settings.rebases(1) else merged
+        adopted = later - theta + merged if self.settings.rebases else merged
         return "" if self._holds(fragment, adopted) else "adopted fragment"
 
     def _random(self, fragment: Fragment) -> Tensor:

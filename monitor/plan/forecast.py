@@ -331,7 +331,7 @@ class _Prediction:
         cost = self._costs[learner]
         if self._transit_steps(learner) > self._max_transit:
             return 0.0
-        share = merged_share(setup.settings, self.H, cost.delay(self.P), cost.upload, cost.step)
+        share = merged_share(setup.settings, self.H, cost.delay(self.P), cost.upload)
         # At a preemption, half a cycle of work is unmerged on average. What is not uploaded within the notice is lost.
         unsent = max(0.0, 1 - LearnerConfig.notice_seconds * learner.up / setup.delta_bytes)
         unmerged = min(1.0, self.H / 2 * setup.step_seconds / learner.life_seconds)

@@ -764,7 +764,7 @@ class SyncerCore:
 
     def _publish_heartbeat(self, now: float, real: float) -> None:
         """Send a heartbeat, and do the other work that is due at the same interval."""
-        self.leader.heartbeats.sent(self._urgent_state(), real)
+        self.leader.heartbeats.sent(self._urgent_state(), real, self.rounds.step_seconds)
         self.leader.send_heartbeat(self.heartbeat(now))
         self.admission.gate.drop_silent(now)
         self._continue_dismissal(now, real)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from ...common.config import RunSettings, SyncerConfig
+from ...common.config import RunSettings, SyncerConfig, heartbeat_interval
 from ...common.net.messages import SyncerHeartbeat, Who
 from ...common.version import __version__
 
@@ -69,6 +69,6 @@ class HeartbeatSchedule:
     def make_due(self, real: float) -> None:
         self._due_at = real
 
-    def sent(self, state: UrgentState, real: float) -> None:
+    def sent(self, state: UrgentState, real: float, step_seconds: float = 0.0) -> None:
         self._published = state
-        self._due_at = real + self._interval_seconds
+        self._due_at = real + heartbeat_interval(step_seconds, self._interval_seconds)

@@ -14,6 +14,11 @@ from ...common.numerics import Ema
 OUTAGE_SECONDS = 3.0
 OUTAGE_LATENCIES = 3
 """A log write counts as a storage outage once it takes OUTAGE_SECONDS, and OUTAGE_LATENCIES times as long as usual."""
+JITTER_STEPS = 0.25
+JITTER_SECONDS = 0.25
+"""A round accepts a delta for JITTER_STEPS global steps past its predicted arrival, but at least for JITTER_SECONDS.
+Thread switches, garbage collection and lost packets take the same time however short the steps are.
+"""
 
 
 class Latencies:
@@ -41,6 +46,11 @@ class Latencies:
     def outage_seconds(self) -> float:
         """The duration from which a log write counts as a storage outage."""
         return max(OUTAGE_SECONDS, OUTAGE_LATENCIES * self.log_seconds)
+
+
+def jitter_allowance(step_seconds: float) -> float:
+    """Return how many seconds a delta may be later than predicted without missing its round."""
+    return max(JITTER_STEPS * step_seconds, JITTER_SECONDS)
 
 
 def grace_seconds(

@@ -13,20 +13,20 @@ from operator import mul
 from statistics import median_low
 from typing import NamedTuple
 
-from ...common.config import ADAPTIVE, HYBRID_STEPS, MAX_SYNC_EVERY, USUAL_SYNC_EVERY, AdoptName, RunSettings
+from ...common.config import ADAPTIVE, MAX_SYNC_EVERY, USUAL_SYNC_EVERY, RunSettings
 from ...common.data.plan import SHORT_JOB_STEPS
 from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, MIN_CYCLES, UPLINK_HEADROOM, describe_traffic
 from ...common.printable import first_names
 from .clock import Clock
-from .lead_times import covering
+from .lead_times import RoundPlan, covering
 from .membership import Member, compute_weights
 from .open_rounds import MAX_LOG_SHARE
 from .rounds import Rounds
 
 STALENESS = 0.2
-BEST_DELAYS = 1 + 1 / STALENESS
+BEST_INTERVAL_RATIO = 1 + 1 / STALENESS
 """The choice of the sync interval H values merged work by H ** -STALENESS, so doubling H must merge 15% more work to
-pay off. For equal learners, the best H is then BEST_DELAYS times the delay of a merge.
+pay off. For equal learners, the best H is then BEST_INTERVAL_RATIO times the steps that each merge costs them.
 """
 RAISE_COST = 10
 """Raising H for only some learners, by 1% of the run's steps, also costs about this many percent of everyone's work.
@@ -54,7 +54,7 @@ TOLERANCE = 1.2
 RAISE_SECONDS = 3.0
 LOWER_SECONDS = 10.0
 """The sync interval is raised once a longer one has been the best choice for RAISE_SECONDS, and lowered after at least
-LOWER_SECONDS. Raising is more urgent, because an overloaded link loses work.
+LOWER_SECONDS. It is raised at once for a learner that rounds are already leaving out, whose work would be lost.
 """
 WHOLE_BATCH_ADVICE = "a new run with --divide steps would merge after fewer steps, but may take longer"
 """A divided batch shortens the steps, so the same link needs more of them for a cycle."""
@@ -83,18 +83,19 @@ class LearnerCost:
         """Return the global steps from a request for a delta until the learner adopts the merged fragment."""
         return self.step + self.latency + (self.upload + self.download) / fragments
 
-    def useful_share(self, sync_every: int, fragments: int, adopt: AdoptName) -> float:
+    def merge_cost(self, fragments: int, *, rebases: bool) -> float:
+        """Return the global steps that each merge costs the learner: its delay, or a part of that if it `rebases`."""
+        return self.delay(fragments) * (1 - REBASED_VALUE if rebases else 1)
+
+    def useful_share(self, sync_every: int, fragments: int, *, rebases: bool) -> float:
         """Estimate the share of the learner's work that is merged without delay (docs/operate/plan.md)."""
-        delay = self.delay(fragments)
-        if delay > RunSettings.max_lead * sync_every + 1:
+        if self.delay(fragments) > RunSettings.max_lead * sync_every + 1:
             return 0.0  # even with the longest lead time, its deltas are late
         if HEADROOM * self.download > sync_every:
             return 0.0  # unlike deltas, updates cannot be skipped
-        rebases = adopt == "rebase" or (adopt == "hybrid" and delay <= HYBRID_STEPS / 2)  # with a margin for jitter
-        lost_steps = delay * (1 - REBASED_VALUE) if rebases else delay
         # An uplink that is overloaded by a factor of three is called for a third of the fragments.
         overload = max(1.0, self.min_sync_every / sync_every)
-        return (1 - lost_steps / sync_every) / overload
+        return (1 - self.merge_cost(fragments, rebases=rebases) / sync_every) / overload
 
 
 class Choice(NamedTuple):
@@ -139,9 +140,8 @@ def choose_sync_every(
         that.
     """
     weights = [learner.weight for learner in learners]
-    adopt = settings.adopt
-    delays = [each.delay(fragments) for each in learners]
-    needs = [max(each.min_sync_every, delay) for each, delay in zip(learners, delays, strict=True)]
+    rebases = settings.rebases
+    needs = [max(learner.min_sync_every, learner.delay(fragments)) for learner in learners]
     steps = max(1, settings.steps - settings.start_step)
     # A lone learner has nothing to learn from frequent merges. But a short job could be over before a long cycle has
     # ended and H can fall for a learner that joins.
@@ -155,9 +155,10 @@ def choose_sync_every(
     # Rounds wait for these learners, so they could not keep to a shorter interval.
     candidates = [math.ceil(min(MAX_SYNC_EVERY, max(shortest, covering(needs, weights, settings.quorum))))]
     # Up to this interval they gain too, so the run is not raising it for only some.
-    for_all = min(BEST_DELAYS * covering(delays, weights, settings.quorum), max(USUAL_SYNC_EVERY, steps // MIN_CYCLES))
+    merge_cost = covering([each.merge_cost(fragments, rebases=rebases) for each in learners], weights, settings.quorum)
+    for_all = min(BEST_INTERVAL_RATIO * merge_cost, max(USUAL_SYNC_EVERY, steps // MIN_CYCLES))
     for_all = max(candidates[0], math.ceil(for_all))
-    longest = math.ceil(min(MAX_SYNC_EVERY, max(USUAL_SYNC_EVERY, steps), BEST_DELAYS * max(needs)))
+    longest = math.ceil(min(MAX_SYNC_EVERY, max(USUAL_SYNC_EVERY, steps), BEST_INTERVAL_RATIO * max(needs)))
     # Search a geometric grid, plus the exact intervals from which each link keeps up.
     while candidates[-1] < longest:
         candidates.append(min(longest, math.ceil(SEARCH_FACTOR * candidates[-1])))
@@ -165,7 +166,7 @@ def choose_sync_every(
     candidates += [math.ceil(each) for each in exact if candidates[0] < each < longest]
 
     def shares_at(H: int) -> dict[str, float]:
-        return {each.name: each.useful_share(H, fragments, adopt) for each in learners}
+        return {each.name: each.useful_share(H, fragments, rebases=rebases) for each in learners}
 
     def value(H: int) -> float:
         discount = math.pow(H, -STALENESS) * math.exp(-RAISE_COST * max(0, H - for_all) / steps)
@@ -197,7 +198,8 @@ def choose_sync_every(
     if H > USUAL_SYNC_EVERY and settings.steps < MIN_CYCLES * H:
         reason += f"; the run has fewer than {MIN_CYCLES} cycles, so the learners rarely share their progress"
     # Only the link counts. A slow learner needs a share to get a smaller batch, and a thin downlink prevents the join.
-    carried = {each.name: replace(each, step=1, download=0).useful_share(H, fragments, adopt) for each in learners}
+    links = [replace(learner, step=1, download=0) for learner in learners]
+    carried = {link.name: link.useful_share(H, fragments, rebases=rebases) for link in links}
     too_little = LOW_MERGED_SHARE * max(carried.values())
     return Choice(H, reason, tuple(name for name, share in carried.items() if share < too_little))
 
@@ -252,12 +254,14 @@ class IntervalController:
         request = (H, choice if choice.sync_every == H else direction)
         if choice.sync_every == H:
             patience = _seconds_to_confirm(rounds.clock)
+        elif direction == "raise" and _serves_left_out_learner(choice, rounds.clock.plan):
+            patience = 0.0
         elif direction == "raise" or not rounds.clock.sync_choice:  # the initial H was only a guess
             patience = RAISE_SECONDS
         else:
             # The learner that H was raised for may only have been preempted, so wait for about a cycle.
             patience = max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
-        if request != self._request:
+        if request != self._request or not patience:
             self._request = request
             self._since = now
             self._smallest = choice
@@ -268,6 +272,11 @@ class IntervalController:
             return None
         self._planned = self._smallest
         return self._planned
+
+
+def _serves_left_out_learner(choice: Choice, plan: RoundPlan) -> bool:
+    """Whether the round `plan` has skipped a learner whose link can keep up at the chosen interval."""
+    return any(name not in choice.unserved for name, _ in plan.skipped)
 
 
 def _seconds_to_confirm(clock: Clock) -> float:

@@ -26,6 +26,11 @@ RESOLUTION_STEPS = 0.5
 """Lead times (how early slow learners are asked for deltas) are rounded to multiples of this many global steps, so that
 similar learners share one message.
 """
+NOISE_SECONDS = 0.1
+"""A round leaves out only a learner that is predicted to be later than this, or than RESOLUTION_STEPS if that is more.
+On a busy machine, the estimates of even a loopback link vary by tens of milliseconds. The round's allowance for jitter
+(grace.py) must exceed this.
+"""
 PACE_SHARE = 0.3
 """Rounds do not slow down as long as learners with this share of the total throughput can keep up. At 1/2, either of
 two equal learners could slow the run without limit; at any other simple fraction, step noise would decide.
@@ -80,6 +85,7 @@ def plan_round(
     cycle = settings.sync_every * step
     longest = settings.max_lead * cycle
     resolution = RESOLUTION_STEPS * step
+    tolerance = max(resolution, NOISE_SECONDS)
 
     def rounded(seconds: float) -> float:
         return round(seconds / resolution) * resolution
@@ -95,19 +101,19 @@ def plan_round(
     for member, own_response in zip(members, responses, strict=True):
         link = member.link
         lead = own_response - response
-        is_too_slow = lead > longest + resolution
-        if is_too_slow or _is_unresponsive(member, round_id, own_response):
+        is_too_slow = lead > longest + tolerance
+        if is_too_slow or _is_unresponsive(member, round_id, own_response + tolerance):
             plan.optional.add(member.who)
 
         # An uplink that needs three cycles for the whole model is called for a third of the fragments.
         upload = link.upload_seconds(sum(sizes)) / UTILIZATION
-        is_thin = may_skip and upload > cycle
+        is_thin = may_skip and upload > cycle + NOISE_SECONDS
         share = cycle / upload if is_thin else 1.0
-        if link.transit_seconds(size) > response + longest:
+        if link.transit_seconds(size) > response + longest + NOISE_SECONDS:
             # It cannot be in time. An occasional call notices when its link recovers.
             is_called = begins_at - link.last_call_at > max(cycle, 4 * link.upload_seconds(size))
         else:
-            is_uplink_free = link.busy_until() + link.upload_seconds(size) <= begins_at + response + resolution
+            is_uplink_free = link.busy_until() + link.upload_seconds(size) <= begins_at + response + tolerance
             is_called = is_uplink_free and _in_subset(round_id, P, share)
         if not is_called:
             plan.skipped.add(member.who)

@@ -18,7 +18,7 @@ from ...common.net.messages import Who
 from .accounts import Accounts
 from .clock import Clock
 from .ending import Ending
-from .grace import OUTAGE_SECONDS, Latencies, grace_seconds
+from .grace import JITTER_SECONDS, OUTAGE_SECONDS, Latencies, grace_seconds, jitter_allowance
 from .last_deltas import HeldLastDeltas
 from .lead_times import RoundPlan
 from .membership import Membership
@@ -31,8 +31,6 @@ GRACE_SPREAD = 2.0
 """A round's wait for more deltas after its quorum (the grace window) is sized for the slowest learner whose step time
 is at most this multiple of the typical one.
 """
-JITTER_STEPS = 0.25
-"""A round accepts deltas for this many global steps past their predicted arrival, to allow for jitter."""
 MAX_LOG_SHARE = 1 / 8
 """Largest share of a cycle for which extra open rounds hide the log's latency. Work on a fragment is overwritten while
 its update is in flight, so slower storage lengthens the cycle instead."""
@@ -110,6 +108,11 @@ class OpenRounds:
         tau = math.ceil(self.tau / min(1.0, clock.schedule.steps_between))  # if P > H, several rounds share a step
         transit = max(plan.transit, plan.response - clock.step_seconds)  # tau already allows for one typical step
         expected_delay = plan.horizon + transit + self.latencies.hidden_log.value_or_zero
+        # Waiting for an overdue delta must not hold up later rounds, since its learner may be gone.
+        is_waiting = any(call.closes_at is not None and call.merge is None for call in self.calls.values())
+        is_measured = self.latencies.sync.value is not None  # until then, a round may wait for all of --grace-seconds
+        if is_waiting and is_measured and clock.settings.max_lead:
+            expected_delay += JITTER_SECONDS
         overlap = tau + round(expected_delay / clock.interval_seconds)
         return len(self.calls) < overlap
 
@@ -259,7 +262,7 @@ class OpenRounds:
         elif call.closes_at is None:
             if self.latencies.quorum.value is None:  # or the window would stay at its limit if the others never answer
                 self.latencies.quorum.take(0.0)
-            call.closes_at = max(now, call.due_at) + self._grace_seconds(call)
+            call.closes_at = max(now, call.due_at) + max(self._grace_seconds(call), self._jitter_seconds())
         limit = self._clock.settings.grace_seconds
         awaits_return = call.drains and limit > 0 and self._missing_with_work(call, now) - tally.answered
         if awaits_return:
@@ -288,9 +291,14 @@ class OpenRounds:
         # At the end, the idle pacer answers at once, and would beat equal learners that are in their last step.
         if not limit and self._ending.state == "running":
             return closes_at  # --grace-seconds 0 asks for a merge at the quorum
-        if not call.plan.response:
-            return closes_at  # without lead times, no due time is known
-        return max(closes_at, call.due_at + min(limit, JITTER_STEPS * self._clock.step_seconds))
+        if not self._clock.settings.max_lead:
+            return closes_at  # the published method has only equation 3
+        # If the quorum itself is late, the hub may have stalled, which has delayed the other deltas too.
+        return max(closes_at, max(now, call.due_at) + self._jitter_seconds())
+
+    def _jitter_seconds(self) -> float:
+        """Return how long a round waits for a delta that is overdue."""
+        return min(self._clock.settings.grace_seconds, jitter_allowance(self._clock.step_seconds))
 
     def _grace_seconds(self, call: OpenCall) -> float:
         """Return how long a round waits for more deltas after its quorum. After an outage, it is a sync interval."""
@@ -325,7 +333,7 @@ class OpenRounds:
         if not (awaited and self._clock.step_seconds):
             return 1.0  # there is no step time to go by
         slowest = max(member.credible_step_seconds for member in awaited)
-        return max(self._clock.interval_seconds, 2 * slowest, 2 * self.latencies.answer.value_or_zero, 0.05)
+        return max(self._clock.interval_seconds, 2 * slowest, 2 * self.latencies.answer.value_or_zero, JITTER_SECONDS)
 
     def _gives_up(self, call: OpenCall, tally: _Tally, now: float) -> bool:
         """Whether a round should stop waiting for its quorum. That happens only before a stop or at the run's end."""

@@ -69,7 +69,7 @@ class Rounds:
         self.members = Membership()
         self.clock = Clock(settings, len(parameters))
         self.scheduler = WorkScheduler()
-        self.accounts = Accounts(parameters, rebases=settings.rebases(0))
+        self.accounts = Accounts(parameters, rebases=settings.rebases)
         self.ending = Ending()
         self.outage = Outage(len(parameters), settings.grace_seconds)
         self.open = OpenRounds(

@@ -98,7 +98,9 @@ class OpenCall:
 
     def retry_at(self, usual_seconds: float) -> float:
         """Return the time at which the round requests its deltas again if it still lacks a quorum."""
-        return self.attempt_at + max(self.patience * usual_seconds, 2 * self.plan.response)
+        # In a last round, the farthest learner may be the only one with work left: its steps during the previous merge.
+        response = self.plan.horizon if self.drains else self.plan.response
+        return self.attempt_at + max(self.patience * usual_seconds, 2 * response)
 
     def attempt_again(self, now: float, patience: float) -> Called:
         """Retry the round: drop the deltas received so far, and return the decision to ask all learners again."""
