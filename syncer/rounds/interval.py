@@ -18,7 +18,7 @@ from ...common.data.plan import SHORT_JOB_STEPS
 from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, MIN_CYCLES, UPLINK_HEADROOM, describe_traffic
 from ...common.printable import first_names
 from .clock import Clock
-from .lead_times import RoundPlan, covering
+from .lead_times import covering
 from .membership import Member, compute_weights
 from .open_rounds import MAX_LOG_SHARE
 from .rounds import Rounds
@@ -54,7 +54,7 @@ TOLERANCE = 1.2
 RAISE_SECONDS = 3.0
 LOWER_SECONDS = 10.0
 """The sync interval is raised once a longer one has been the best choice for RAISE_SECONDS, and lowered after at least
-LOWER_SECONDS. It is raised at once for a learner that rounds are already leaving out, whose work would be lost.
+LOWER_SECONDS. It is raised at once for a learner that rounds are already skipping, whose work would be lost.
 """
 WHOLE_BATCH_ADVICE = "a new run with --divide steps would merge after fewer steps, but may take longer"
 """A divided batch shortens the steps, so the same link needs more of them for a cycle."""
@@ -224,6 +224,7 @@ class IntervalController:
 
     Example: at H = 24, the rule asks for 90, 60 and 84 in three consecutive seconds. A second later, H is raised by the
     smallest of these changes, to 60. If the rule had asked for 24 in between, the wait would have started again.
+    If rounds are skipping the learner that needs 90, there is no wait.
     """
 
     def __init__(self) -> None:
@@ -236,7 +237,7 @@ class IntervalController:
         """The mildest change of the sync interval that was proposed since `_request` last changed."""
 
     def poll(self, rounds: Rounds, settings: RunSettings, now: float) -> Choice | None:
-        """Return the sync interval H for the next cycle, or None if there is nothing new. Call about once per second.
+        """Return the sync interval H for the next cycle, or None if there is nothing new. Call it with each heartbeat.
 
         A result may repeat the current H: to report it or a new reason for it, or to cancel a planned change.
 
@@ -254,7 +255,7 @@ class IntervalController:
         request = (H, choice if choice.sync_every == H else direction)
         if choice.sync_every == H:
             patience = _seconds_to_confirm(rounds.clock)
-        elif direction == "raise" and _serves_left_out_learner(choice, rounds.clock.plan):
+        elif direction == "raise" and _serves_skipped_learner(choice, rounds):
             patience = 0.0
         elif direction == "raise" or not rounds.clock.sync_choice:  # the initial H was only a guess
             patience = RAISE_SECONDS
@@ -274,9 +275,10 @@ class IntervalController:
         return self._planned
 
 
-def _serves_left_out_learner(choice: Choice, plan: RoundPlan) -> bool:
-    """Whether the round `plan` has skipped a learner whose link can keep up at the chosen interval."""
-    return any(name not in choice.unserved for name, _ in plan.skipped)
+def _serves_skipped_learner(choice: Choice, rounds: Rounds) -> bool:
+    """Whether the latest rounds have skipped a learner whose link can keep up at the chosen interval."""
+    plans = [rounds.clock.plan, *(call.plan for call in rounds.open.calls.values())]
+    return any(name not in choice.unserved for plan in plans for name, _ in plan.skipped)
 
 
 def _seconds_to_confirm(clock: Clock) -> float:
