@@ -36,6 +36,7 @@ from ..monitor.learner_rows import shown_learners
 from ..monitor.read_status import RunSource, RunStatus, read_summary
 from ..monitor.watch import efficiency_rows, logged_rows
 from ..monitor.worth import describe_worth
+from ..syncer.status.advice import describe_harmful_loss
 from ..syncer.storage.backend import open_storage, reported
 from ..syncer.storage.catalog import KeptModel, Wanted, find_model
 
@@ -120,7 +121,8 @@ def show_verdict(source: RunSource, console: PlainConsole) -> None:
     metrics = view.status.metrics
     alert = view.verdict.alert
     folder = source.folder
-    for message in (metrics.missing_work, alert.message if alert else None):
+    harmful_loss = describe_harmful_loss(metrics) if metrics.state == "finished" else ""
+    for message in (metrics.missing_work, harmful_loss, alert.message if alert else None):
         if message:
             console.print(f"warning: {printable(message)}", style="yellow", soft_wrap=True)
     if metrics.ended_early == OUT_OF_TIME:

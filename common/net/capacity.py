@@ -17,6 +17,8 @@ MIN_CYCLES = 10
 """A run is too short for a sync interval at which each fragment gets fewer merges than this."""
 UTILIZATION = 0.95
 """The largest share of an uplink's bandwidth that deltas are planned to use. The rest lets a queue drain."""
+RESPONSES_PER_CYCLE = 3
+"""A learner needs a sync interval of this many times its response time. A lead time of half an interval needs two."""
 MIN_CYCLE_STEPS = 2
 """Minimum steps between two merges of a fragment: a learner takes one to send a delta, and one to apply the merge."""
 
@@ -24,9 +26,8 @@ MIN_CYCLE_STEPS = 2
 def merged_share(settings: RunSettings, sync_every: int, delay_steps: float, upload_steps: float) -> float:
     """Estimate the share of a learner's work that reaches the model, if its deltas arrive in time.
 
-    An update overwrites the steps since the delta was computed, unless the learner rebases. With H = 24 and a delay
-    of 3 steps, 21 of 24 steps are merged. If the uplink carries only half of the fragments in a cycle, the share is
-    halved again.
+    That is all of it by default. With --adopt overwrite, H = 24 and a delay of 3 steps, it is 21 of 24 steps. If the
+    uplink carries only half of the fragments in a cycle, the share is halved.
 
     Args:
         settings: The run's settings.
@@ -71,13 +72,13 @@ def sync_every_for_downlink(rate: float, needed: float, sync_every: int) -> int:
 
 
 def sync_every_for_uplink(upload_steps: float, response_steps: float) -> int:
-    """Return the shortest sync interval at which all deltas fit the uplink, and at most 25% of the work is lost.
+    """Return the shortest sync interval at which all deltas fit the uplink, and arrive in time.
 
     Args:
         upload_steps: Global steps that it takes to upload one delta of every fragment.
         response_steps: Global steps that it takes to answer one call.
     """
-    return math.ceil(max(UPLINK_HEADROOM * upload_steps, 4 * response_steps))
+    return math.ceil(max(UPLINK_HEADROOM * upload_steps, RESPONSES_PER_CYCLE * response_steps))
 
 
 def join_seconds(model_bytes: int, rate: float, needed: float) -> float:

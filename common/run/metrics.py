@@ -164,9 +164,9 @@ class RunMetrics(_StoredMetrics):
     useful_share: float | None = None
     """Share of the trained tokens that reached the global model: tokens_merged / tokens_reported."""
     tokens_lost_overwritten: int | None = None
-    """Tokens trained while a delta was being merged, and overwritten when the learner adopted the result."""
+    """With --adopt overwrite: tokens that were trained during a merge, and overwritten by its result."""
     tokens_lost_late: int | None = None
-    """Tokens lost because their deltas missed a merge."""
+    """Tokens lost because their learner missed a merge."""
     tokens_lost_rejected: int | None = None
     """Tokens lost because their deltas were invalid."""
     tokens_lost_down: int | None = None

@@ -48,8 +48,8 @@ def same_job(
     seeds: tuple[int, ...],
     data: Path | None,
     out: Path,
-    round_trip_steps: int | None,
     *,
+    round_trip_steps: int | None,
     half: bool,
     divide_steps: bool,
 ) -> None:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Literal, get_args
 
 import torch
-from decoupled_diloco.common.config import USUAL_SYNC_EVERY, RunSettings, Settings, TaskSettings
+from decoupled_diloco.common.config import DEPRECATED_ADOPT, USUAL_SYNC_EVERY, RunSettings, Settings, TaskSettings
 from decoupled_diloco.common.errors import Diverged, SettingError
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.learner.model.local_model import LocalModel
@@ -81,7 +81,10 @@ _ALWAYS_HASHED_OF_TASK = ("layers", "width", "sequence_length", "batch_sequences
 
 
 def _hashed(settings: Settings) -> dict[str, Any]:
-    rows = settings.to_map().items()
+    values = settings.to_map()
+    if values.get("adopt") == "rebase":
+        values["adopt"] = DEPRECATED_ADOPT  # as in docs/results/; the two were the same for a delay of up to 4 steps
+    rows = values.items()
     return {name: value for name, value in rows if name not in _HASHED_IF_SET or value != getattr(type(settings), name)}
 
 

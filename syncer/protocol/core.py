@@ -47,7 +47,7 @@ from ..rounds.interval import IntervalController
 from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, SHARED_SITE, Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import Abandoned, Called, ClosedRound, Drained, Lost
-from ..status.advice import Advice
+from ..status.advice import Advice, describe_harmful_loss
 from ..status.data_notices import DataNotices
 from ..status.tracker import MetricsResult, SyncerState
 from .actions import (
@@ -195,6 +195,9 @@ class SyncerCore:
             self.actions.event("finished", step=self.rounds.clock.t, model_hash=model_hash)
             if self.end_of_run.missing_work:
                 self.actions.warn("work_missing", message=self.end_of_run.missing_work)
+            with self.leader.guard.optional("advice"):
+                if message := describe_harmful_loss(self.status.run_metrics(self.rounds, "finished")):
+                    self.actions.warn("tokens_lost", message=message)
 
     def stop(self, real: float) -> None:
         """Request a stop: finish the open rounds, merge the last deltas that are held, then exit."""

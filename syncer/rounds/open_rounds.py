@@ -32,7 +32,7 @@ GRACE_SPREAD = 2.0
 is at most this multiple of the typical one.
 """
 MAX_LOG_SHARE = 1 / 8
-"""Largest share of a cycle for which extra open rounds hide the log's latency. Work on a fragment is overwritten while
+"""Largest share of a cycle for which extra open rounds hide the log's latency. Work on a fragment grows stale while
 its update is in flight, so slower storage lengthens the cycle instead."""
 
 
@@ -274,8 +274,8 @@ class OpenRounds:
         """Record that a round has reached its quorum, and return the time until which it waits for more deltas.
 
         Example: a round begins at 10 s, and its deltas are due between 10.2 s and 10.6 s. The quorum is in at 10.3 s,
-        and equation 3 allows 0.1 s. Closing at 10.4 s would discard most deltas, so with steps of 0.4 s, the window
-        ends a quarter of a step after the last ones are due, at 10.7 s.
+        and equation 3 allows 0.1 s. Closing at 10.4 s would discard most deltas, so the window ends 0.25 s
+        after the last ones are due, at 10.85 s (see `jitter_allowance`).
         """
         expected_from = call.begins_at + call.plan.transit
         self.latencies.answer.take(max(0.0, now - call.attempt_at))

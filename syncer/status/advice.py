@@ -26,7 +26,7 @@ Kind = Literal[
     "zero_deltas",
     "tokens_lost",
 ]
-"""The kinds of warnings, which also name their log events. `tokens_lost` is never logged, as it varies at first."""
+"""The kinds of warnings, which also name their log events. `tokens_lost` is logged only at the end of a run."""
 _LASTING = ("outlier", "work_lost", "tokens_lost")
 
 PATIENCE_SECONDS = 5.0
@@ -38,11 +38,16 @@ PATIENCE_ROUNDS = 4
 NOTABLE_SHARE = 0.03
 NOTABLE_OVERWRITTEN_SHARE = 0.1
 """A cause of lost work gets a warning once it has cost NOTABLE_SHARE of the run's tokens. For work that updates
-overwrite, the threshold is NOTABLE_OVERWRITTEN_SHARE, because a healthy run overwrites a few percent.
+overwrite, the threshold is NOTABLE_OVERWRITTEN_SHARE, because a healthy run with --adopt overwrite loses a few percent.
 """
+HARMFUL_SHARE = 0.2
+"""A run that has lost this share of its tokens, by all causes together, ends with a warning about its model."""
 _LOSSES = {
-    "overwritten": ("were trained during a merge, and overwritten by its result", "use a larger --sync-every"),
-    "late": ("were in deltas that arrived too late", "use a faster link, a less busy machine or a larger --sync-every"),
+    "overwritten": (
+        "were trained during a merge, and overwritten by its result",
+        "use --adopt rebase, or a larger --sync-every",
+    ),
+    "late": ("were lost in missed merges", "use a faster link, a less busy machine or a larger --sync-every"),
     "rejected": ("were in invalid deltas", "check the learners' losses and learning rates"),
     "down": (
         "were lost when a learner crashed or stalled",
@@ -114,12 +119,17 @@ def _main_loss(run: RunMetrics) -> str:
         return ""
     what_happened, remedy = _LOSSES[cause]
     tokens = getattr(run, f"tokens_lost_{cause}")
-    overwritten = run.tokens_lost_overwritten
-    total = run.tokens_reported
-    message = f"{tokens / total:.0%} of all tokens {what_happened}; {remedy}"
-    if overwritten and total and overwritten > tokens:  # otherwise most of the loss would remain unexplained
-        message += f". Another {overwritten / total:.0%} were overwritten by updates, which is normal"
-    return message
+    return f"{tokens / run.tokens_reported:.0%} of all tokens {what_happened}; {remedy}"
+
+
+def describe_harmful_loss(run: RunMetrics) -> str:
+    """Return the warning that ends a run which has lost at least HARMFUL_SHARE of its tokens; otherwise ''."""
+    lost_share = (run.tokens_lost or 0) / run.tokens_reported if run.tokens_reported else 0.0
+    if lost_share < HARMFUL_SHARE:
+        return ""
+    message = f"{lost_share:.0%} of the training was lost, so the model may be worse than that of one machine"
+    main_loss = _main_loss(run)
+    return f"{message}: {main_loss}" if main_loss else message
 
 
 # --- why nothing is merged -------------------------------------------------------------------------------------------

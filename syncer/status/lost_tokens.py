@@ -90,7 +90,9 @@ class LostTokenCauses:
             cause = "outage" if rounds.clock.round_id <= losses.outage_until_round else losses.cause
             settled = lost[name] if fault else min(losses.seen, lost[name])
             increase = settled - losses.attributed
-            explained = min(increase, math.ceil(losses.missed)) if cause == "late" else increase
+            # A rebase keeps the steps during a merge, unless the learner has missed that merge.
+            may_be_overwritten = cause == "late" and not rounds.settings.rebases
+            explained = min(increase, math.ceil(losses.missed)) if may_be_overwritten else increase
             totals[cause] = max(0, totals.get(cause, 0) + explained)
             totals["overwritten"] = totals.get("overwritten", 0) + increase - explained
             losses.missed = max(0.0, losses.missed - max(0, explained))

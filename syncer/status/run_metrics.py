@@ -224,6 +224,6 @@ def _lost_metrics(known: dict[str, int], total: int, *, is_finished: bool) -> di
     metrics = dict.fromkeys(LOST_CAUSES, 0)
     for cause in reversed(LOST_CAUSES):
         metrics[cause] = min(known.get(cause, 0), total - sum(metrics.values()))
-    newest_cause = "left" if is_finished else max(("overwritten", "late"), key=metrics.__getitem__)
+    newest_cause = "left" if is_finished else max(("late", "overwritten"), key=metrics.__getitem__)
     metrics[newest_cause] += total - sum(metrics.values())
     return {f"tokens_lost_{cause}": tokens for cause, tokens in metrics.items()}

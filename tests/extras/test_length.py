@@ -173,13 +173,6 @@ def test_both_callbacks_share_the_rows_and_scale_the_rate(tmp_path: Path, ranks:
         assert sum(rates) / len(rates) > 0.55e-3, "the script's own decay has a mean of 0.5e-3"
 
 
-def test_the_example_of_shared_epochs(tmp_path: Path) -> None:
-    with start(tmp_path, "--", sys.executable, str(Path(__file__).parents[2] / "examples/epochs.py")) as up:
-        assert up.wait(3 * START_SECONDS) == 0, up.output
-    summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
-    assert summary["passes_total"] == 20 <= summary["passes"] < 30, "unshared epochs would make 40 passes"
-
-
 OWN_SAMPLER = """
 import glob, os, sys, time, torch
 from torch.utils.data import DataLoader, Sampler

@@ -26,7 +26,7 @@ def take_peaks() -> tuple[float, float]:
     return take_peak_bytes("device") / fragment_bytes, take_peak_bytes("pinned") / fragment_bytes
 
 
-@pytest.mark.parametrize("adopt", ["hybrid", "overwrite"])
+@pytest.mark.parametrize("adopt", ["rebase", "overwrite"])
 def test_no_phase_needs_over_two_fragments_more_than_training(
     adopt: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -134,7 +134,7 @@ def any_schedule(random: Random) -> Schedule:
         quorum=quorum,
         overlap=random.randint(1, max(1, P - 1)),
         grace_seconds=random.choice([10.0, 0.0, 1.0]),
-        adopt=random.choice(["overwrite", "rebase", "hybrid"]),
+        adopt=random.choice(["overwrite", "rebase", "rebase"]),
         codec_up=random.choice(codecs),
         codec_down=random.choice(codecs),
         max_lead=random.choice([0.5, 0.0, 0.9]),

@@ -490,8 +490,8 @@ def restored_state(folder: str) -> list[dict[str, Any]]:
 
 
 SCENARIOS: dict[str, Callable[[], Any]] = {
-    "ddp-hybrid": lambda: train("ddp", 6, adopt="hybrid"),
-    "fsdp-hybrid": lambda: train("fsdp", 6, adopt="hybrid"),
+    "ddp-rebase": lambda: train("ddp", 6, adopt="rebase"),
+    "fsdp-rebase": lambda: train("fsdp", 6, adopt="rebase"),
     "another-epoch": another_epoch,
     "frozen-base": lambda: frozen_base(sys.argv[1]),
     "restored-state": lambda: restored_state(sys.argv[1]),

@@ -21,9 +21,9 @@ VIRTUAL = {
     "cost-paper": "--cost-only --steps 60 --learners 4 --stragglers 1 --slowest 3 --max-lead 0 --grace-seconds 1",
     "cost-wan": "--cost-only --params 1e7 --steps 96 --learners 5 "
     "--machines '2:rtt_ms=3000 3:slowdown=6 4:up_mbit=1 5:life_steps=30'",
-    "virtual-absent": f"{TRAINED} --steps 60 --learners 3 --quorum 2 --absent 0.25 --adopt rebase --codec-up int8",
+    "virtual-absent": f"{TRAINED} --steps 60 --learners 3 --quorum 2 --absent 0.25 --codec-up int8",
     "virtual-late": f"{TRAINED} --steps 72 --learners 3 --slowest 2 --late 1 --late-seconds 20",
-    "virtual-hybrid": f"{TRAINED} --steps 48 --adopt hybrid --codec-up f32 --codec-down f32",
+    "virtual-overwrite": f"{TRAINED} --steps 48 --adopt overwrite --codec-up f32 --codec-down f32",
 }
 
 

@@ -75,7 +75,6 @@ class Run:
         key: Path | None = None,
         **given: Any,
     ) -> None:
-        given.setdefault("adopt", "rebase")
         settings = RunSettings(codec_up="f32", codec_down="f32", **given)
         plan = plan_for(layout_of(new_model()), settings)
         self.model = GlobalModel.from_version_zero(plan, settings, [torch.zeros(128) for _ in range(4)], b"")

@@ -17,7 +17,7 @@ def test_the_choice_is_shown_everywhere_and_survives_a_killed_syncer(
     with Run(tmp_path, "--sync-every", "shortest") as run:
         run.wait_for_output("synchronizing every", 2 * START_SECONDS)
         assert run.events("syncer", "sync_every_chosen")[0]["message"] in run.output
-        assert run.folder.setup().settings.adopt == "hybrid"
+        assert run.folder.setup().settings.adopt == "rebase"
         assert run_command(["status", str(run.folder.path)]) == 0
         assert "synchronizing every" in capsys.readouterr().out
 

@@ -262,7 +262,7 @@
     const isLosing = view.alerts.some((alert) => alert.kind === "work_lost");
     const isNormal = cause?.cause === "overwritten" && !view.main_loss.cause && !isLosing;
     const explanation = cause ? `Main cause: ${cause.label.toLowerCase()}${isNormal ? " (normal)" : ""}` : share ? "Cause unknown" : "All finished work is in the model";
-    // With the default --adopt, a healthy run loses the few steps that overlap with each merge.
+    // With --adopt overwrite, a healthy run loses the few steps that overlap with each merge.
     const avoidable = share && share * (1 - view.run.tokens_lost_overwritten / view.run.tokens_lost);
     return [share >= 0.25 || avoidable >= 0.1 || isLosing ? "warning" : "ok", percent(share), "of tokens lost", explanation];
   }

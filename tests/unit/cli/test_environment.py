@@ -66,6 +66,17 @@ def test_every_setting_of_a_run_is_taken_from_its_variable(monkeypatch: pytest.M
     assert {name: str(context.params[name]) for name in given} == given
 
 
+def test_adopt_hybrid_means_rebase_and_warns(capsys: pytest.CaptureFixture[str]) -> None:
+    context = group.commands["up"].make_context("up", ["--adopt", "hybrid"])
+    assert context.params["adopt"] == "rebase"
+    assert "--adopt hybrid is deprecated" in capsys.readouterr().err
+    assert "hybrid" not in context.get_help()
+
+
+def test_a_stored_adopt_hybrid_means_rebase() -> None:
+    assert RunSettings.from_map({"adopt": "hybrid"}) == RunSettings(adopt="rebase")
+
+
 @pytest.mark.parametrize(("text", "runs"), [("0", False), ("false", False), ("no", False), ("1", True), ("", True)])
 def test_a_switch_is_turned_by_words(monkeypatch: pytest.MonkeyPatch, text: str, *, runs: bool) -> None:
     monkeypatch.setenv("DILOCO_EVALUATOR", text)

@@ -10,15 +10,17 @@ from statistics import fmean, median
 
 import pytest
 from diloco_lab.benchmarks.soak import summarize
+from diloco_lab.experiments import fast_steps
 from diloco_lab.experiments.analysis import differences, markdown
 from diloco_lab.experiments.catalogue import suite
 from diloco_lab.experiments.runner import ResultsFile
+from diloco_lab.experiments.same_job import read_results
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PAGES = [(DOCS / "method" / name).read_text(encoding="utf-8") for name in ("results.md", "departures.md")]
 NOT_SUITES = {"same-job", "fine-tuning", "soak", "without-accumulation", "scaling"}
-NOT_SUITES |= {"race", "torchft", "performance", "pretraining", "thin-uplink"}
+NOT_SUITES |= {"race", "torchft", "performance", "pretraining", "thin-uplink", "fast-steps", "fast-steps-0.9.0"}
 PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - NOT_SUITES)
 SECTIONS = [section for page in PAGES for section in page.split("\n## ") if "diloco-lab compare --suite " in section]
 DIFFERENCE = r"[+-]\d+\.\d%(?: \([+-][\d.]+ to [+-][\d.]+\))?"
@@ -96,6 +98,12 @@ def test_the_planning_guide_quotes_the_shared_job_with_a_thin_uplink() -> None:
     rows = [*map(json.loads, (DOCS / "results" / "thin-uplink.jsonl").read_text(encoding="utf-8").splitlines())]
     near, with_thin = (fmean(row["loss"] for row in rows if row["learners"] == count) for count in (2, 3))
     assert f"{with_thin:.3f} instead of {near:.3f}" in (DOCS / "operate" / "plan.md").read_text(encoding="utf-8")
+
+
+def test_the_fast_steps_table_is_that_of_its_rows() -> None:
+    current, earlier = (read_results(DOCS / "results" / f"fast-steps{suffix}.jsonl") for suffix in ("", "-0.9.0"))
+    assert set(current) == set(fast_steps.trials([21, 22, 23]))
+    assert fast_steps.table(current, earlier) in PAGES[0]
 
 
 def test_high_momentum_was_worse_as_the_advice_says() -> None:

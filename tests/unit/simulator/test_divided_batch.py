@@ -105,7 +105,7 @@ def test_learners_keep_the_scripts_steps_batch_and_schedule(
 def with_thin_uplink(near: str, up_mbit: float = 0.0007, dies_at: int = 0, **options: Any) -> tuple[Script, Learner]:
     """Return a job of 4,800 rows, and its learner `thin`, which by default takes 23 s to upload the model."""
     path = NetworkPath(machines={"thin": Machine(up_mbit=up_mbit)})
-    script = Script(len(near) + 1, rows=4800, path=path, adopt="hybrid", **options)
+    script = Script(len(near) + 1, rows=4800, path=path, **options)
     for name in near:
         script.add(name, dies_at=dies_at)
     return script, script.add("thin")

@@ -113,7 +113,7 @@ class Script:
         return [len(batch) for batch in self.batches[name]]
 
 
-@pytest.mark.parametrize("learners", ["ab", "abcd"])
+@pytest.mark.parametrize("learners", ["ab", "efgh"])
 @pytest.mark.parametrize("loader", LOADERS)
 def test_equal_learners_keep_the_scripts_steps_batch_and_schedule(loader: str, learners: str, tmp_path: Path) -> None:
     script = Script(len(learners), LOADERS[loader], tape=tmp_path)

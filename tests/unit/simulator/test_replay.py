@@ -103,8 +103,7 @@ def test_a_good_merge_that_is_said_to_have_failed_is_reported(changed: Callable[
 @pytest.mark.parametrize(
     "changes",
     [
-        {"adopt": "rebase"},
-        {"adopt": "hybrid"},
+        {"adopt": "overwrite"},
         {"codec_up": "f32", "codec_down": "f32"},
         {"codec_up": "int8"},
         {"outer_momentum": 0.9, "outer_lr": 0.5},

@@ -172,6 +172,7 @@ def test_answers_that_are_long_under_way_are_merged() -> None:
 
 
 def test_a_far_learner_delays_the_final_model_by_one_round_trip() -> None:
+    """The last round of one fragment has only the steps that the far learner took during the previous merge."""
     plan = ClusterPlan(learners=3, machines="3:rtt_ms=8000")
     outcome = in_cluster(counting((), sync_every=24, fragments=12), plan, FailureModel()).run()
     assert outcome.virtual_seconds == pytest.approx(60 + 8, abs=2)
@@ -236,19 +237,6 @@ def test_a_run_that_only_counts_merges_what_a_trained_one_does(adopt: str, apart
     # fragments of unequal size weigh unequally in what is merged
     assert {**first, "tokens_merged": 0, "useful_share": 0} == {**second, "tokens_merged": 0, "useful_share": 0}
     assert first["useful_share"] == pytest.approx(second["useful_share"], abs=0.01)
-
-
-@pytest.mark.parametrize(("latency_seconds", "same"), [(0.01, "rebase"), (3.0, "overwrite")])
-def test_hybrid_adoption_rebases_only_after_a_short_delay(latency_seconds: float, same: str, tmp_path: Path) -> None:
-    def two_cycles(adopt: str) -> list[str]:
-        """Later merges are left out, because any delay is short for a learner that has taken its last step."""
-        trained(plan, tape=tmp_path / adopt, adopt=adopt, steps=30, sync_every=12)
-        return [row["digest"] for row in read_tape(tmp_path / adopt).syncer.rows if "digest" in row][:8]
-
-    plan = ClusterPlan(latency_seconds=latency_seconds)
-    rules = ("hybrid", "rebase", "overwrite")
-    hashes = {adopt: two_cycles(adopt) for adopt in rules}
-    assert [adopt for adopt in rules if hashes[adopt] == hashes["hybrid"]] == ["hybrid", same]
 
 
 def test_a_tape_of_a_run_that_only_counts_has_its_end(tmp_path: Path) -> None:

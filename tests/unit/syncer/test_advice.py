@@ -14,7 +14,7 @@ from decoupled_diloco.launcher.final_report import show_summary
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import RunStatus
 from decoupled_diloco.monitor.watch import PlainDisplay, line, table
-from decoupled_diloco.syncer.status.advice import Advice, advise, main_cause_of_loss
+from decoupled_diloco.syncer.status.advice import Advice, advise, describe_harmful_loss, main_cause_of_loss
 from decoupled_diloco.syncer.status.announcer import Announcer
 from facts import assert_mentions
 from rich.console import Console
@@ -102,6 +102,12 @@ def test_every_cause_of_lost_work_has_advice(cause: str) -> None:
     run = replace(RUN, **lost)
     assert main_cause_of_loss(run) == cause
     assert [advice.kind for advice in advise(run, [])] == ["tokens_lost"]
+
+
+def test_a_fifth_of_lost_work_is_harmful_whatever_its_causes() -> None:
+    assert describe_harmful_loss(replace(RUN, tokens_lost=199, tokens_lost_late=199)) == ""
+    message = describe_harmful_loss(replace(RUN, tokens_lost=200, tokens_lost_late=120, tokens_lost_down=80))
+    assert_mentions(message, "20%", "12%", "--sync-every")
 
 
 def test_the_final_summary_says_who_was_lost_and_when(capsys: pytest.CaptureFixture[str]) -> None:

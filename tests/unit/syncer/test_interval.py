@@ -15,7 +15,7 @@ from facts import assert_mentions, numbers_in
 def choose(fast: int, *others: dict[str, float], current: int = 1, syncer_steps: float = 0.0, **options: Any) -> Choice:
     learners = [LearnerCost(name=f"fast-{n}") for n in range(fast)]
     learners += [LearnerCost(name=f"other-{n}", **cost) for n, cost in enumerate(others)]
-    defaults: dict[str, Any] = {"sync_every": SHORTEST, "steps": 10_000, "adopt": "hybrid"}
+    defaults: dict[str, Any] = {"sync_every": SHORTEST, "steps": 10_000}
     return choose_sync_every(
         learners, RunSettings(**defaults | options), fragments=12, current=current, syncer_steps=syncer_steps
     )
@@ -60,7 +60,7 @@ def test_fast_steps_limit_how_far_a_short_run_lowers_the_default_interval(
 
 
 @pytest.mark.parametrize(
-    ("cost", "expected"), [({"upload": 80}, 100), ({"download": 80}, 160), ({"latency": 2}, 18)], ids=str
+    ("cost", "expected"), [({"upload": 80}, 100), ({"download": 80}, 160), ({"latency": 2}, 9)], ids=str
 )
 def test_equal_links_get_the_interval_that_they_need(cost: dict[str, float], expected: int) -> None:
     assert choose(0, cost, cost) == Choice(expected, "to suit other-0, other-1")
@@ -84,10 +84,15 @@ def test_a_resumed_job_is_judged_by_its_remaining_steps() -> None:
     assert choose(2, {"download": 40}, sync_every=ADAPTIVE, start_step=8800).sync_every == 24
 
 
-@pytest.mark.parametrize(("steps", "expected"), [(480, 48), (1200, 54), (10_000, 54)])
-def test_a_delay_that_all_learners_have_is_worth_a_longer_interval_in_a_short_run(steps: int, expected: int) -> None:
+@pytest.mark.parametrize(
+    ("adopt", "steps", "expected"),
+    [("rebase", 480, 27), ("rebase", 10_000, 27), ("overwrite", 480, 48), ("overwrite", 10_000, 54)],
+)
+def test_a_delay_that_all_learners_have_is_worth_a_longer_interval_in_a_short_run(
+    adopt: str, steps: int, expected: int
+) -> None:
     far = {"latency": 8.0}
-    assert choose(0, far, far, sync_every=ADAPTIVE, steps=steps).sync_every == expected
+    assert choose(0, far, far, sync_every=ADAPTIVE, steps=steps, adopt=adopt).sync_every == expected
 
 
 @pytest.mark.parametrize(

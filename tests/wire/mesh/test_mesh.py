@@ -60,9 +60,9 @@ def test_captures_and_adoptions_of_a_mesh_are_those_of_the_whole_model_bit_for_b
 
 
 def test_every_rank_keeps_its_latest_step_as_one_process_does(found: Found) -> None:
-    expected = mesh_training.train("alone", 6, adopt="hybrid")
+    expected = mesh_training.train("alone", 6, adopt="rebase")
     assert not any(expected["exact"][1]), "no adoption has overwritten the fragment"
-    for part in (*found("ddp-hybrid"), *found("fsdp-hybrid")):
+    for part in (*found("ddp-rebase"), *found("fsdp-rebase")):
         torch.testing.assert_close(part["model"], expected["model"], rtol=0, atol=1e-6)
 
 
