@@ -44,8 +44,8 @@ HELLO_HEADER_BYTES = 8192
 CONTROL_PER_SECOND = 500
 CONTROL_BURST = 2000
 """Each key except the syncer's may send CONTROL_PER_SECOND control messages per second, in bursts of up to
-CONTROL_BURST. The excess is dropped, so that one key cannot fill the syncer's queue. A learner sends one per second, or
-a few dozen while it fetches. Hellos have a budget of their own."""
+CONTROL_BURST. The excess is dropped, so that one key cannot fill the syncer's queue. A learner sends a few per second,
+or a few dozen while it fetches. Hellos have a budget of their own."""
 NAME = "[a-z0-9][a-z0-9-]{0,39}"
 RECEIVER = f"(?:{NAME}|{EVERYONE})"
 """Regular expression for the receiver in an update's topic: one name, or EVERYONE for a broadcast."""

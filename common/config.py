@@ -73,8 +73,9 @@ KEEP_GB_BOUNDS = {"at_least": 0, "at_most": 10**6}
 HEARTBEAT_SECONDS = 1.0
 """Interval between the heartbeats of the syncer, and of each learner. Very short steps shorten it."""
 HEARTBEAT_STEPS = 64
+"""A heartbeat is also due after this many steps, which affects only steps of under 16 ms (see `heartbeat_interval`)."""
 MIN_HEARTBEAT_SECONDS = 0.2
-"""A heartbeat is also due after HEARTBEAT_STEPS steps, but no sooner than MIN_HEARTBEAT_SECONDS after the last."""
+"""The shortest interval between regular heartbeats, which bounds their cost."""
 SLOWEST_BYTES_PER_SECOND = 2**17
 """The slowest transfer to allow for. A timeout grows by the transfer's size divided by this."""
 SLOWEST_LOCAL_BYTES_PER_SECOND = 10**7
@@ -413,7 +414,7 @@ def heartbeat_interval(step_seconds: float, usual_seconds: float) -> float:
     """Return the seconds until the next heartbeat. `step_seconds` is 0 until a step has been timed.
 
     Heartbeats correct each learner's share of the batch and its position in the schedule. With steps of 3 ms, one per
-    second would leave hundreds of steps to the estimates from the first two.
+    second would leave the speed that was measured in the first two steps in force for hundreds of them.
     """
     if not step_seconds:
         return usual_seconds

@@ -239,7 +239,7 @@ class Call(Message, kind="call"):
 class SyncerHeartbeat(Message, kind="heartbeat"):
     """Syncer -> all: the heartbeat, which has everything a joining process needs to know.
 
-    Sent every second on both planes, under `_/heartbeat/RUN/`.
+    Sent at least every second on both planes, under `_/heartbeat/RUN/`.
     """
 
     term: Count
@@ -381,7 +381,7 @@ class Notice(Identified, kind="notice"):
 
 @dataclass(frozen=True, kw_only=True)
 class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
-    """Learner -> syncer, each second: its progress, speed and fragment versions. Counters run from its start."""
+    """Learner -> syncer, at least each second: its progress, speed and fragment versions. Counters are cumulative."""
 
     term: Count
     """Term of the syncer that last admitted this learner."""

@@ -30,6 +30,7 @@ EVENTS = frozenset(
         "finished",
         "ended_early",
         "work_missing",
+        "tokens_lost",
         "sync_every_chosen",
         "blocked",
         "unblocked",

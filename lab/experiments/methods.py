@@ -83,7 +83,9 @@ _ALWAYS_HASHED_OF_TASK = ("layers", "width", "sequence_length", "batch_sequences
 def _hashed(settings: Settings) -> dict[str, Any]:
     values = settings.to_map()
     if values.get("adopt") == "rebase":
-        values["adopt"] = DEPRECATED_ADOPT  # as in docs/results/; the two were the same for a delay of up to 4 steps
+        # This keeps the identities in docs/results/. The two rules differ only if a merge takes over four steps, and
+        # the suites with such learners have been measured again.
+        values["adopt"] = DEPRECATED_ADOPT
     rows = values.items()
     return {name: value for name, value in rows if name not in _HASHED_IF_SET or value != getattr(type(settings), name)}
 

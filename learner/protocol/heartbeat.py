@@ -1,4 +1,4 @@
-"""A learner's LearnerHeartbeat and Goodbye messages: its heartbeat every second, and its departure. No I/O.
+"""A learner's LearnerHeartbeat and Goodbye messages: its regular heartbeats, and its departure. No I/O.
 
 A message with any value out of range is rejected entirely, and its sender is then considered lost. Every value is
 therefore clamped to its range here.

@@ -454,6 +454,7 @@ class _Prediction:
             return f"each of its steps takes {slowdown:.1f} global steps; reduce its batch size"
         if enough > self.H:
             return f"its link needs {self._setup.options_for(enough)}"
-        # Its steps and its link keep up, so only preemptions lose work.
         upload_seconds = self._setup.delta_bytes / learner.up
-        return f"its upload after a preemption takes {upload_seconds:,.0f} s; raise --notice-seconds"
+        if math.isfinite(learner.life_seconds) and upload_seconds > LearnerConfig.notice_seconds:
+            return f"its upload after a preemption takes {upload_seconds:,.0f} s; raise --notice-seconds"
+        return f"each merge takes {self._costs[learner].delay(self.P):.1f} of {self.H} steps; raise --sync-every"

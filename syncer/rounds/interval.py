@@ -255,7 +255,7 @@ class IntervalController:
         request = (H, choice if choice.sync_every == H else direction)
         if choice.sync_every == H:
             patience = _seconds_to_confirm(rounds.clock)
-        elif direction == "raise" and _serves_skipped_learner(choice, rounds):
+        elif direction == "raise" and _serves_overloaded_link(choice, rounds.clock):
             patience = 0.0
         elif direction == "raise" or not rounds.clock.sync_choice:  # the initial H was only a guess
             patience = RAISE_SECONDS
@@ -275,10 +275,9 @@ class IntervalController:
         return self._planned
 
 
-def _serves_skipped_learner(choice: Choice, rounds: Rounds) -> bool:
-    """Whether the latest rounds have skipped a learner whose link can keep up at the chosen interval."""
-    plans = [rounds.clock.plan, *(call.plan for call in rounds.open.calls.values())]
-    return any(name not in choice.unserved for plan in plans for name, _ in plan.skipped)
+def _serves_overloaded_link(choice: Choice, clock: Clock) -> bool:
+    """Whether rounds are skipping a learner whose link is too slow for the current interval, but not for `choice`."""
+    return any(name not in choice.unserved for name, _ in clock.plan.overloaded)
 
 
 def _seconds_to_confirm(clock: Clock) -> float:

@@ -54,6 +54,8 @@ class RoundPlan:
     """The longest head start that any learner may need, in seconds. The next round opens this long before it begins."""
     skipped: set[Who] = field(default_factory=set)
     """Learners that are not asked for a delta, because their links cannot deliver this fragment in time."""
+    overloaded: set[Who] = field(default_factory=set)
+    """Learners whose links are too slow for the sync interval, so that some or all of its rounds skip them."""
     optional: set[Who] = field(default_factory=set)
     """Learners that are asked for a delta but not awaited, because they are too slow or have stopped answering."""
 
@@ -109,7 +111,10 @@ def plan_round(
         upload = link.upload_seconds(sum(sizes)) / UTILIZATION
         is_thin = may_skip and upload > cycle + NOISE_SECONDS
         share = cycle / upload if is_thin else 1.0
-        if link.transit_seconds(size) > response + longest + NOISE_SECONDS:
+        is_too_far = link.transit_seconds(size) > response + longest + NOISE_SECONDS
+        if is_thin or is_too_far:
+            plan.overloaded.add(member.who)
+        if is_too_far:
             # It cannot be in time. An occasional call notices when its link recovers.
             is_called = begins_at - link.last_call_at > max(cycle, 4 * link.upload_seconds(size))
         else:

@@ -45,7 +45,7 @@ HARMFUL_SHARE = 0.2
 _LOSSES = {
     "overwritten": (
         "were trained during a merge, and overwritten by its result",
-        "use --adopt rebase, or a larger --sync-every",
+        "start the next run with --adopt rebase, or a larger --sync-every",
     ),
     "late": ("were lost in missed merges", "use a faster link, a less busy machine or a larger --sync-every"),
     "rejected": ("were in invalid deltas", "check the learners' losses and learning rates"),

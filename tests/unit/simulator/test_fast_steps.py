@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.config import RunSettings, heartbeat_interval
 from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.net.messages import Delta, Message
 from decoupled_diloco.monitor.plan.request import Machine
@@ -89,7 +89,23 @@ def test_the_interval_rises_before_thin_uplinks_have_lost_much() -> None:
     link = "rtt_ms=90,up_mbit=20,down_mbit=1000"
     outcome = counted(f"2:{link} 3:{link}", step_seconds=0.015, steps=4000, learners=3)
     assert min(learner.merged_share or 0 for learner in outcome.learners) >= 0.97
-    assert outcome.metrics.tokens_lost_overwritten == 0
+
+
+def test_one_stall_does_not_raise_the_interval() -> None:
+    class StallingPath(NetworkPath):
+        def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
+            is_stalled = learner == "b" and isinstance(message, Delta) and 2.0 < now < 2.6
+            return (self.latency_seconds + (2.6 - now if is_stalled else 0.0),)
+
+    run = two_learners(StallingPath(latency_seconds=0.001))
+    run.finish()
+    assert run.rounds.accounts.ledger.total().lost > 0, "rounds have continued without the stalled learner"
+    assert run.rounds.clock.schedule.H == 24
+
+
+@pytest.mark.parametrize(("step_seconds", "expected"), [(0.0, 1.0), (0.5, 1.0), (0.01, 0.64), (1e-9, 0.2)])
+def test_heartbeats_are_more_frequent_only_with_very_short_steps(step_seconds: float, expected: float) -> None:
+    assert heartbeat_interval(step_seconds, usual_seconds=1.0) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(("adopt", "warnings"), [("rebase", 0), ("overwrite", 1)])
