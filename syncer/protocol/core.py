@@ -195,7 +195,7 @@ class SyncerCore:
             self.actions.event("finished", step=self.rounds.clock.t, model_hash=model_hash)
             if self.end_of_run.missing_work:
                 self.actions.warn("work_missing", message=self.end_of_run.missing_work)
-            with self.leader.guard.optional("advice"):
+            with self.leader.guard.optional("lost work"):
                 if message := describe_harmful_loss(self.status.run_metrics(self.rounds, "finished")):
                     self.actions.warn("tokens_lost", message=message)
 

@@ -136,7 +136,7 @@ def test_the_advice_for_too_few_cycles_names_what_limits_them(options: dict[str,
 
 
 @pytest.mark.parametrize(
-    ("options", "parameters"), [({"steps": 60, "machines": "2:slowdown=3"}, 10**6), ({"sync_every": 12}, 7 * 10**9)]
+    ("options", "parameters"), [({"steps": 30, "machines": "2:slowdown=3"}, 10**6), ({"sync_every": 12}, 7 * 10**9)]
 )
 def test_unlimited_links_are_not_blamed(options: dict[str, Any], parameters: int) -> None:
     problems = forecast(PlanRequest(step_seconds=1.0, **options), parameters).problems

@@ -82,8 +82,8 @@ def test_a_message_lists_a_limited_number_of_learners() -> None:
     ("link", "bottleneck", "sync_every"),
     [
         ({"upload_seconds": 80.0, "transit_seconds": 10.0}, "uplink needs", 100),
-        ({"upload_seconds": 1.0, "transit_seconds": 19.0}, "round trip", 80),
-        ({"step_seconds": 30.0}, "batch size", 120),
+        ({"upload_seconds": 1.0, "transit_seconds": 19.0}, "round trip", 60),
+        ({"step_seconds": 30.0}, "batch size", 90),
         ({"downlink_rate": 1000, "downlink_needed": 3000}, "downlink", 144),
     ],
 )

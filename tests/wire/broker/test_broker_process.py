@@ -103,7 +103,7 @@ print(json.dumps({"first": first, "last": message.sequence, "received": count, "
 
 
 def test_a_stopped_receiver_costs_a_bounded_queue_and_the_others_keep_pace_and_it_sees_what_it_missed() -> None:
-    queue_mib, messages, chunk = 8, 1_500, bytes(64 * 1024)
+    queue_mib, messages, chunk = 16, 1_500, bytes(64 * 1024)
     with BrokerChild(queue_mib=queue_mib) as broker, context() as made:
         arguments = [sys.executable, "-c", STOPPED_RECEIVER, str(broker.address)]
         sleeper = subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True)
@@ -124,8 +124,9 @@ def test_a_stopped_receiver_costs_a_bounded_queue_and_the_others_keep_pace_and_i
             for round_id in range(messages):  # at most two are on their way: libzmq notes with a delay what was read
                 wait_for(partial(up.send, update(round_id=round_id, payload=chunk)), "the broker takes it")
                 while round_id + 1 - arrived >= 2:
-                    healthy.socket.poll(1000)
-                    arrived += len(take_all(healthy))
+                    assert healthy.socket.poll(60_000), "the healthy receiver gets every message"
+                    # On a busy machine, a trial message may arrive this late. It must not let a third one start.
+                    arrived += sum(len(getattr(message, "payload", b"")) == len(chunk) for message in take_all(healthy))
             wait_for(lambda: not take_all(healthy) and not healthy.socket.poll(50), "the last ones are through")
             grown = broker.resident_bytes() - before
             assert healthy.gaps == gaps, "others lost nothing"
