@@ -49,6 +49,8 @@ class Uplink:
         self.bytes_per_second = 0.0
         """The estimated upload rate, for display only. It keeps its value while uploads are too short to time."""
         self.last_call_at = float("-inf")
+        self._round_trips = 0
+        self._round_trip_at = float("-inf")
         self._uploads: deque[_Upload] = deque(maxlen=SAMPLES)
         self._pending: dict[int, tuple[float, int]] = {}
         """For each unanswered request for a delta, by ascending round number: (time, parameters in the fragment)."""
@@ -93,7 +95,13 @@ class Uplink:
         """Count the requests for deltas that were made after the last answered one, and before the time `before`."""
         return sum(called_at < before for called_at, _ in self._pending.values())
 
-    def record_rtt(self, seconds: float) -> None:
+    def record_rtt(self, seconds: float, now: float) -> None:
+        """Record a round trip. The samples span several seconds even with frequent heartbeats, to ignore a spike."""
+        is_too_soon = self._round_trips >= SAMPLES and now - self._round_trip_at < 0.9 * HEARTBEAT_SECONDS
+        if is_too_soon:
+            return
+        self._round_trips += 1
+        self._round_trip_at = now
         self._link.record_round_trip(seconds)
 
     def record_call(self, round_id: int, at: float, parameters: int) -> None:

@@ -54,7 +54,7 @@ TOLERANCE = 1.2
 RAISE_SECONDS = 3.0
 LOWER_SECONDS = 10.0
 """The sync interval is raised once a longer one has been the best choice for RAISE_SECONDS, and lowered after at least
-LOWER_SECONDS. It is raised at once for a learner that rounds are already skipping, whose work would be lost.
+LOWER_SECONDS. It is raised at once for a new learner that rounds are skipping, whose work would be lost.
 """
 WHOLE_BATCH_ADVICE = "a new run with --divide steps would merge after fewer steps, but may take longer"
 """A divided batch shortens the steps, so the same link needs more of them for a cycle."""
@@ -224,7 +224,7 @@ class IntervalController:
 
     Example: at H = 24, the rule asks for 90, 60 and 84 in three consecutive seconds. A second later, H is raised by the
     smallest of these changes, to 60. If the rule had asked for 24 in between, the wait would have started again.
-    If rounds are skipping the learner that needs 90, there is no wait.
+    If the learner that needs 90 has just begun, and rounds are skipping it, there is no wait.
     """
 
     def __init__(self) -> None:
@@ -255,7 +255,7 @@ class IntervalController:
         request = (H, choice if choice.sync_every == H else direction)
         if choice.sync_every == H:
             patience = _seconds_to_confirm(rounds.clock)
-        elif direction == "raise" and _serves_overloaded_link(choice, rounds.clock):
+        elif direction == "raise" and _serves_new_learner(choice, rounds):
             patience = 0.0
         elif direction == "raise" or not rounds.clock.sync_choice:  # the initial H was only a guess
             patience = RAISE_SECONDS
@@ -275,9 +275,13 @@ class IntervalController:
         return self._planned
 
 
-def _serves_overloaded_link(choice: Choice, clock: Clock) -> bool:
-    """Whether rounds are skipping a learner whose link is too slow for the current interval, but not for `choice`."""
-    return any(name not in choice.unserved for name, _ in clock.plan.overloaded)
+def _serves_new_learner(choice: Choice, rounds: Rounds) -> bool:
+    """Whether a learner that has just begun has a link that is too slow for the current interval, but not for `choice`.
+
+    If a link that used to keep up looks slow, that is more often a brief spike, which must not raise the interval.
+    """
+    new = [member for member in rounds.members.training() if member.local_steps * member.step_seconds < RAISE_SECONDS]
+    return any(member.who in rounds.clock.plan.overloaded and member.name not in choice.unserved for member in new)
 
 
 def _seconds_to_confirm(clock: Clock) -> float:

@@ -27,7 +27,7 @@ RESOLUTION_STEPS = 0.5
 similar learners share one message.
 """
 NOISE_SECONDS = 0.1
-"""A round leaves out only a learner that is predicted to be later than this, or than RESOLUTION_STEPS if that is more.
+"""A round leaves out a learner for its link only if that is too slow by this much, or by RESOLUTION_STEPS if more.
 On a busy machine, the estimates of even a loopback link vary by tens of milliseconds. The round's allowance for jitter
 (grace.py) must exceed this.
 """
@@ -103,7 +103,9 @@ def plan_round(
     for member, own_response in zip(members, responses, strict=True):
         link = member.link
         lead = own_response - response
-        is_too_slow = lead > longest + tolerance
+        # Step times are far less noisy than links, so a learner that is late by its steps alone gets no tolerance.
+        step_lead = STEP_MARGIN * member.credible_step_seconds - response
+        is_too_slow = lead > longest + tolerance or step_lead > longest + resolution
         if is_too_slow or _is_unresponsive(member, round_id, own_response + tolerance):
             plan.optional.add(member.who)
 

@@ -446,7 +446,7 @@ class Membership:
             credible = member.step_rate.credible(heartbeat.step_seconds, now)
             member.credible_step_seconds = max(STEP_SECONDS_FLOOR, credible)
         if heartbeat.echo is not None and 0 <= now - heartbeat.echo <= MAX_RTT_SECONDS:
-            member.link.record_rtt(now - heartbeat.echo)
+            member.link.record_rtt(now - heartbeat.echo, now)
         return member
 
     def leave(self, who: Who, local_steps: int = 0, tokens: int = 0) -> None:

@@ -34,9 +34,9 @@ class BusyPath(NetworkPath):
         return (self.latency_seconds + (0.12 if random.random() < 0.05 else random.uniform(0, 0.03)),)
 
 
-def two_learners(path: NetworkPath, **settings: Any) -> Run:
+def two_learners(path: NetworkPath, steps: int = STEPS, **settings: Any) -> Run:
     """Return a run whose steps add 1 to every weight, so that the final model shows how many steps it contains."""
-    run = Run(2, path, steps=STEPS, **settings)
+    run = Run(2, path, steps=steps, **settings)
     for name in "ab":
         run.add(name, Job(), lambda me: me.train(STEP_SECONDS))
     return run
@@ -74,6 +74,13 @@ def test_rounds_keep_their_pace_beside_a_learner_that_is_too_far() -> None:
     assert run.rounds.accounts.versions[0] >= 0.9 * 5 * STEPS / 24
 
 
+def test_rounds_keep_their_pace_beside_a_learner_that_is_too_slow() -> None:
+    run = two_learners(NetworkPath(latency_seconds=0.001), sync_every=24)
+    run.add("slow", Job(), lambda me: me.train(30 * STEP_SECONDS))
+    run.finish()
+    assert run.rounds.accounts.versions[0] >= 0.9 * STEPS / 24
+
+
 def test_rounds_keep_their_pace_until_a_killed_learner_is_declared_lost() -> None:
     run = Run(2, NetworkPath(latency_seconds=0.001), steps=400, sync_every=12)
     _, killed = (run.add(name, Job(), lambda me: me.train(0.03)) for name in "ab")
@@ -91,15 +98,16 @@ def test_the_interval_rises_before_thin_uplinks_have_lost_much() -> None:
     assert min(learner.merged_share or 0 for learner in outcome.learners) >= 0.97
 
 
-def test_one_stall_does_not_raise_the_interval() -> None:
-    class StallingPath(NetworkPath):
+def test_a_spike_in_latency_does_not_raise_the_interval() -> None:
+    class SpikingPath(NetworkPath):
         def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
-            is_stalled = learner == "b" and isinstance(message, Delta) and 2.0 < now < 2.6
-            return (self.latency_seconds + (2.6 - now if is_stalled else 0.0),)
+            del message
+            is_in_spike = learner == "b" and 5.0 < now < 6.5
+            return (self.latency_seconds + (0.2 if is_in_spike else 0.0),)
 
-    run = two_learners(StallingPath(latency_seconds=0.001))
+    run = two_learners(SpikingPath(latency_seconds=0.005), steps=3000)
     run.finish()
-    assert run.rounds.accounts.ledger.total().lost > 0, "rounds have continued without the stalled learner"
+    assert run.rounds.accounts.ledger.total().lost > 0, "rounds have continued without the delayed learner"
     assert run.rounds.clock.schedule.H == 24
 
 
