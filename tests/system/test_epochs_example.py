@@ -15,6 +15,7 @@ from transport import free_port
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
+LOST_WORK = "of the training was lost"
 SEEDED = f"""
 import runpy, sys, torch
 
@@ -24,21 +25,32 @@ runpy.run_path({str(EXAMPLES / "epochs.py")!r})
 """
 
 
+def up(folder: Path, *options: str) -> str:
+    """Run the example with two learners, and return the output."""
+    (folder / "train.py").write_text(SEEDED)
+    arguments = ["up", "--run=it", "--no-dashboard", "--learners=2", f"--broker-port={free_port()}", *options]
+    with Process(folder, *arguments, "--", sys.executable, "train.py") as process:
+        assert process.wait(400) == 0, process.output
+    return process.output
+
+
 def final_losses(output: str) -> list[float]:
     return [float(loss) for loss in re.findall(r"epoch 19: validation loss (\S+)", output)]
 
 
 @pytest.mark.smoke
 def test_two_learners_merge_their_work_and_end_near_the_script_alone(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(SEEDED)
-    command = [sys.executable, "train.py"]
-    (alone,) = final_losses(subprocess.check_output(command, cwd=tmp_path, text=True))
-    options = ["--run=it", "--no-dashboard", "--learners=2", f"--broker-port={free_port()}"]
-    with Process(tmp_path, "up", *options, "--", *command) as up:
-        assert up.wait(400) == 0, up.output
-    first, second = final_losses(up.output)
+    output = up(tmp_path)
+    first, second = final_losses(output)
+    (alone,) = final_losses(subprocess.check_output([sys.executable, "train.py"], cwd=tmp_path, text=True))
     summary = RunFolder(tmp_path / "runs" / "it").summary()
     assert summary["passes_total"] == 20 <= summary["passes"] < 22
     assert summary["tokens_merged"] >= 0.9 * summary["tokens_reported"]
     # The mean is under 10% above alone, but single runs vary with their timing.
     assert first == second < 1.3 * alone
+    assert LOST_WORK not in output
+
+
+def test_overwriting_the_steps_during_merges_ends_with_a_warning(tmp_path: Path) -> None:
+    # A merge takes at least two of the four steps in a cycle.
+    assert LOST_WORK in up(tmp_path, "--adopt=overwrite", "--sync-every=4")

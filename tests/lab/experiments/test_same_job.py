@@ -31,6 +31,16 @@ def test_the_defaults_close_most_of_the_gap_to_one_machine(tmp_path: Path, monke
     assert abs(default.loss - alone.loss) < (control.loss - alone.loss) / 2
 
 
+def test_a_round_trip_delays_the_merges_and_loses_no_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(JOBS, "separable", TrainingJob(separable, steps=400, batch_size=8, lr=1e-2))
+    options = ["--learners", "2", "--seed", "1", "--round-trip-steps", "16", "--out", str(tmp_path)]
+    assert run_command(["same-job", "separable", *options]) == 0
+    alone, delayed = read_results(tmp_path / "same-job.jsonl").values()
+    assert (delayed.sync_every or 0) > 2 * 16
+    assert delayed.merged_share == 1
+    assert delayed.loss == pytest.approx(alone.loss, rel=0.1)
+
+
 def test_a_divided_batch_keeps_the_steps_and_the_loss_of_one_machine() -> None:
     job = TrainingJob(separable, steps=60, batch_size=32, lr=1e-2, accumulation_steps=4)
     alone, shared = (train(job, trial) for trial in (Trial("", "alone", 1, 1), Trial("", "default", 2, 1)))
