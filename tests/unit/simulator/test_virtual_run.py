@@ -228,7 +228,7 @@ def test_a_learner_that_is_refused_three_times_for_what_it_sends_starts_over(mon
 )
 def test_a_run_that_only_counts_merges_what_a_trained_one_does(adopt: str, apart: dict[str, Any]) -> None:
     """What comparisons at equal merged tokens rest on."""
-    chosen, plan = RunSettings(steps=72, sync_every=6, fragments=3, adopt=adopt), ClusterPlan(learners=3, **apart)  # type: ignore[arg-type]
+    chosen, plan = RunSettings(steps=72, sync_every=6, fragments=3, adopt=adopt), ClusterPlan(learners=3, **apart)
     real = training_run(chosen, make_task(TASK))
     both = real, counting_run(chosen, real.store.model.plan.parameters, batch_tokens(TASK))
     outcomes = [in_cluster(made, plan, FailureModel()).run() for made in both]
