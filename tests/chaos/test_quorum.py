@@ -23,8 +23,9 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 
 def test_one_of_two_is_killed_the_run_reports_it_and_continues_with_its_replacement(run: Run) -> None:
     before = run.learner("learner-2")["incarnation"]
-    run.kill("learner-2")
-    wait_for(lambda: run.redis_hash("dd:it:metrics")["quorum_state"] == "1 of 2", "it says that it is below the quorum")
+    with run.frozen("learner-2"):  # a fast machine replaces a killed learner before the status shows its absence
+        wait_for(lambda: run.redis_hash("dd:it:metrics")["quorum_state"] == "1 of 2", "it reports the missing quorum")
+        run.kill("learner-2")
     wait_for(lambda: run.learner("learner-2")["incarnation"] != before, "another learner-2 has joined", 90)
     run.wait_for_versions(2, "with the replacement")
     assert run.redis_hash("dd:it:metrics")["quorum_state"] == "met"

@@ -73,7 +73,7 @@ def test_wan() -> None:
     near, far = measured("wan", *options.split())["learners"]
     assert far["rtt_ms"] >= 400
     assert near["merged_share"] > 0
-    assert near["planned_share"] > far["planned_share"] > 0.7
+    assert near["planned_share"] == far["planned_share"] == 1, "the far learner keeps its steps during a merge"
 
 
 @pytest.mark.slow
