@@ -159,6 +159,18 @@ def test_masters_hold_the_state_and_the_parameters_follow() -> None:
     assert captured(local_model).max() == 1.0 + 2**-12
 
 
+def test_a_rebase_keeps_the_progress_of_the_masters() -> None:
+    model = nn.Linear(4, 4).bfloat16()
+    masters = {name: torch.zeros(parameter.shape) for name, parameter in model.named_parameters()}
+    local_model = local_model_of(model, masters=masters)
+    fragment = local_model.plan.fragments[0]
+    before = captured(local_model)
+    masters["weight"] += 2**-12  # too small for bfloat16 beside the merged value
+    local_model.rebase(fragment, torch.ones(fragment.length), before)
+    assert (masters["weight"] == 1.0 + 2**-12).all()
+    assert (model.weight == 1.0).all()
+
+
 # --- what never changes, and the whole model -------------------------------------------------------------------------
 def test_static_values_travel_bit_for_bit() -> None:
     source, target = Tied(), Tied()
