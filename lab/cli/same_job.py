@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from decoupled_diloco.cli.options_from_settings import Command
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.process.stdio import echo
 
@@ -23,14 +24,24 @@ _out_option = click.option(
 )
 
 
+def _seeds_option(*defaults: int) -> Callable[[Command], Command]:
+    return click.option(
+        "--seed",
+        "seeds",
+        type=click.IntRange(0),
+        multiple=True,
+        default=defaults,
+        show_default=True,
+        help="Repeatable.",
+    )
+
+
 @click.command("same-job")
 @click.argument("names", nargs=-1, metavar="[JOB]...")
 @click.option(
     "--learners", type=click.IntRange(2), multiple=True, default=(2, 4), show_default=True, help="Repeatable."
 )
-@click.option(
-    "--seed", "seeds", type=click.IntRange(0), multiple=True, default=(2, 3, 4), show_default=True, help="Repeatable."
-)
+@_seeds_option(2, 3, 4)
 @click.option(
     "--data", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Text for the GPT, LSTM and norm jobs."
 )
@@ -80,15 +91,7 @@ def same_job(
 
 
 @click.command("fast-steps")
-@click.option(
-    "--seed",
-    "seeds",
-    type=click.IntRange(0),
-    multiple=True,
-    default=(21, 22, 23),
-    show_default=True,
-    help="Repeatable.",
-)
+@_seeds_option(21, 22, 23)
 @_out_option
 def fast_steps(seeds: tuple[int, ...], out: Path) -> None:
     """Measure what it costs if a merge takes many steps, as with GPUs on a home link.
@@ -105,15 +108,7 @@ def fast_steps(seeds: tuple[int, ...], out: Path) -> None:
 
 
 @click.command()
-@click.option(
-    "--seed",
-    "seeds",
-    type=click.IntRange(0),
-    multiple=True,
-    default=(11, 12, 13),
-    show_default=True,
-    help="Repeatable.",
-)
+@_seeds_option(11, 12, 13)
 @_out_option
 def pretraining(seeds: tuple[int, ...], out: Path) -> None:
     """Measure what 2, 4 and 8 learners are worth on a tuned pretraining job.
@@ -134,9 +129,7 @@ def pretraining(seeds: tuple[int, ...], out: Path) -> None:
 
 
 @click.command()
-@click.option(
-    "--seed", "seeds", type=click.IntRange(0), multiple=True, default=(11, 12), show_default=True, help="Repeatable."
-)
+@_seeds_option(11, 12)
 @_out_option
 def scaling(seeds: tuple[int, ...], out: Path) -> None:
     """Compare eight learners with the script alone, on a larger pretraining job.

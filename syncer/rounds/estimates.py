@@ -14,6 +14,8 @@ from ...common.schema import Record
 
 SAMPLES = 7
 """Estimates are medians of this many samples: they ignore a stall, and follow a lasting change after four."""
+RTT_SPACING_SECONDS = 0.9 * HEARTBEAT_SECONDS
+"""The least time between two round-trip samples. It admits a regular heartbeat that arrives slightly early."""
 PENDING_CALLS = 256
 """How many unanswered requests for deltas are remembered per learner, so that late deltas can still be timed."""
 STEP_TIME_TOLERANCE = 2.0
@@ -97,7 +99,7 @@ class Uplink:
 
     def record_rtt(self, seconds: float, now: float) -> None:
         """Record a round trip. The samples span several seconds even with frequent heartbeats, to ignore a spike."""
-        is_too_soon = self._round_trips >= SAMPLES and now - self._round_trip_at < 0.9 * HEARTBEAT_SECONDS
+        is_too_soon = self._round_trips >= SAMPLES and now - self._round_trip_at < RTT_SPACING_SECONDS
         if is_too_soon:
             return
         self._round_trips += 1

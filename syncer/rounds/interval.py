@@ -262,6 +262,7 @@ class IntervalController:
         else:
             # The learner that H was raised for may only have been preempted, so wait for about a cycle.
             patience = max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
+        # Without a wait, the latest choice applies, and not a milder one from before the link was measured.
         if request != self._request or not patience:
             self._request = request
             self._since = now

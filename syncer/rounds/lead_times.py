@@ -105,7 +105,8 @@ def plan_round(
         lead = own_response - response
         # Step times are far less noisy than links, so a learner that is late by its steps alone gets no tolerance.
         step_lead = STEP_MARGIN * member.credible_step_seconds - response
-        is_too_slow = lead > longest + tolerance or step_lead > longest + resolution
+        has_slow_steps = step_lead > longest + resolution
+        is_too_slow = has_slow_steps or lead > longest + tolerance
         if is_too_slow or _is_unresponsive(member, round_id, own_response + tolerance):
             plan.optional.add(member.who)
 
