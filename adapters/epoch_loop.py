@@ -6,7 +6,7 @@ reports the optimizer step that has happened since, and decides whether to end t
     for epoch in loop:          the run's epoch; no number is skipped while the run goes on
         for batch in loader:    local weights, and this learner's rows until the run has completed the epoch
             ...
-        validate(model)         global weights; in the last epoch, the final ones
+        validate(model)         global weights unless they are stale; in the last epoch, the final ones
 
 Scripts compute rates and table indices from a batch's index, so a pass also ends after `len(loader)` batches. A learner
 that takes more steps than its peers would then get ever further ahead of the run, so it takes larger batches instead.
@@ -20,7 +20,7 @@ import threading
 import types
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from numbers import Integral
 from typing import Any
@@ -34,7 +34,7 @@ from ..common.data.job import Job
 from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
-from ..learner.arguments import check_options, names_a_run, overridden
+from ..learner.arguments import check_first_training, check_options, names_a_run, overridden
 from ..learner.data import loaders
 from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.model.tensors import own_part
@@ -76,7 +76,9 @@ def join_epochs(
 
     Use the result as a context manager, and iterate over it in place of `range(epochs)`. In each epoch, `loader` then
     yields this learner's share of the rows, usually in smaller batches, and each optimizer step is reported to the run.
-    Between its passes, the model holds the global weights. After the last one, it holds the run's final weights.
+    Between its passes, the model holds the global weights, or its local ones if those lack most of the last epoch.
+    After the last pass, it holds the run's final weights. Divide a training metric by the rows that the script has
+    counted in the pass, because they are only a part of `len(dataset)`.
 
     If no broker is named, the loop only counts the epochs, and the script trains exactly as it would without it. Under
     `torchrun`, call this function in every process.
@@ -124,6 +126,7 @@ def join_epochs(
     if not names_a_run(options.get("address")):
         log.info("training_alone", message="no broker is named, so this script trains without a run")
         return EpochLoop(remaining)
+    check_first_training(options.get("address"), _ONE_LOOP)
     if not loaders.is_table(loader):
         raise SettingError(_NOT_A_LOADER)
     if not (numbers and len(loader)):
@@ -269,14 +272,12 @@ class _RunLoop(EpochLoop):
         self._has_begun = False
         self._index = 0
         """The current epoch, counting from 0."""
-        self._versions = self.session.adapter.versions
-        """The versions of the global weights that the script has seen last."""
         self._checksums = self._checksum_weights()
         """Those of the weights that the script was last given between passes."""
         self._may_train = False
         """Whether the current epoch has not had an optimizer step yet, so that the next pass may be its training."""
         self._pass: object | None = None
-        """Identifies the pass that is in progress. The model holds the local weights only during one."""
+        """Identifies the pass that is in progress. Between passes, the session has lent weights to the script."""
         self._step = _Step(deque())
         self._unchecked_steps: float = CHECKED_STEPS
         """How many more steps may differ from the declared accumulation; infinite once one has matched it."""
@@ -297,14 +298,22 @@ class _RunLoop(EpochLoop):
     def report_loss(self, loss: float | Tensor) -> None:
         self._step.loss = loss.detach() if isinstance(loss, Tensor) else loss
 
-    def global_weights(self) -> AbstractContextManager[object]:
-        has_local_weights = self._pass is not None and self._training.active
-        return self.session.global_weights() if has_local_weights else nullcontext()
+    @contextmanager
+    def global_weights(self) -> Iterator[None]:
+        weights = self._training.weights
+        with ExitStack() as block:
+            if self._training.active and self._pass is not None:
+                block.enter_context(self.session.global_weights())
+            elif self._training.active and not weights.is_global:  # a session lends one set of weights at a time
+                self._swap.close()
+                block.callback(self._swap.enter_context, weights.for_evaluation())
+                block.enter_context(self.session.global_weights())
+            yield
 
     # --- epochs ------------------------------------------------------------------------------------------------------
     def __iter__(self) -> Iterator[int]:
         if self._has_begun:
-            _fail("a run covers one loop over epochs; start a separate run for each stage or fold")
+            _fail(_ONE_LOOP)
         self._has_begun = True
         if self._have_weights_changed():
             _fail(_LOADED_AFTER_JOIN)
@@ -359,11 +368,7 @@ class _RunLoop(EpochLoop):
         is_run_stretched = not self.session.adapter.shares_job and self.session.progress.steps > script_steps
         if batches >= self._epoch_batches and not is_run_stretched:
             return True
-        # Validating the same weights again would look like a plateau. But waiting for a merge must not leave the
-        # epoch's number, on which a schedule may depend, ever further behind the run.
-        has_new_weights = self.session.adapter.versions != self._versions
-        epochs_past_end = run_step // self._steps_per_epoch - self._index - 1
-        return epochs_past_end >= (0 if has_new_weights else 1)
+        return run_step // self._steps_per_epoch > self._index
 
     def _own_step(self, batches: int) -> float:
         """Return the step that the script would derive from the epoch's number and the pass's `batches`."""
@@ -411,6 +416,7 @@ class _RunLoop(EpochLoop):
                 self._step.tokens += count_tokens(batch)
                 yield batch
                 if not self._has_stepped():
+                    self._training.feed.note_unstepped(self._step.batches)
                     continue
                 has_stepped = True
                 # A script that resumes may skip to its place in the epoch. Reading afresh gives those rows back.
@@ -431,7 +437,7 @@ class _RunLoop(EpochLoop):
                 return
 
     def _end_pass(self) -> None:
-        """If a pass is in progress, load the global weights."""
+        """If a pass is in progress, load the weights that the script should evaluate."""
         if self._pass is None:
             return
         self._pass = None
@@ -445,9 +451,7 @@ class _RunLoop(EpochLoop):
         if self.session.finished:
             self.session.finish()  # undoes any step after the run's end
         elif self._training.active:
-            self._swap.enter_context(self.session.global_weights())
-        if not self._may_train:
-            self._versions = self.session.adapter.versions
+            self._swap.enter_context(self._training.weights.for_evaluation())
         self._checksums = self._checksum_weights()
 
     def _load_local_weights(self) -> None:
@@ -539,6 +543,10 @@ def _watch_backward(report_loss: Callable[[Tensor], None], cleanup: ExitStack) -
 _NOT_A_LOADER = (
     "join_epochs() needs the DataLoader of a map-style dataset as its third argument; read a stream or your own "
     "batches through session.steps() (see docs/train/training-loop.md#loop-over-steps)"
+)
+_ONE_LOOP = (
+    "a run covers one loop over epochs, so give the script an argument that selects a stage or fold, and start a "
+    "separate run for each. To train a stage on this machine only, loop over range() instead of join_epochs()"
 )
 _UNDIVIDED = (
     "the run cannot divide the rows of this {}, so each learner picks its own, and some are repeated while others are "

@@ -53,7 +53,6 @@ if find_spec("transformers") is None:
 from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS
 from transformers import (
     DefaultFlowCallback,
-    EarlyStoppingCallback,
     Trainer,
     TrainerCallback,
     TrainerControl,
@@ -160,7 +159,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "_run_epoch": self._run_epochs,
             "get_batch_samples": self._fetch,
             "training_step": self._add_loss,
-            "_maybe_log_save_evaluate": self._with_global_weights,
+            "_maybe_log_save_evaluate": self._with_lent_weights,
             "_finalize_training": self._finalize,
         }
 
@@ -242,8 +241,6 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         for callback in handler.callbacks:
             if isinstance(callback, DefaultFlowCallback):
                 training.wrap(callback, "on_step_end", self._request_due_work)
-            elif isinstance(callback, EarlyStoppingCallback):
-                training.skip_for_same_weights(callback, "on_evaluate")
             elif hasattr(callback, "training_bar") or hasattr(callback, "training_tracker"):
                 self._show_run_progress(callback)
 
@@ -349,7 +346,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         """
         if self._epochs is None:
             return on_step_end(args, replace(state, max_steps=sys.maxsize), control, **more)
-        for_logging = replace(control)  # only evaluations and checkpoints wait for a merge
+        for_logging = replace(control)  # logs follow this learner's steps even while the run stands still
         for step in self._epochs.pass_logging_steps():
             on_step_end(args, replace(state, global_step=step, max_steps=sys.maxsize), for_logging, **more)
         for step in self._epochs.pass_steps(ahead=1):
@@ -539,7 +536,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             self._training.leave()  # before the Trainer replaces the weights
             self._training.warn(
                 "best_checkpoint_loaded",
-                f"load_best_model_at_end: the model holds the global weights of {best}, the best that this learner "
+                f"load_best_model_at_end: the model holds the weights of {best}, the best that this learner "
                 "evaluated; the run's final model and other learners' models may differ",
             )
         return finalize(*args, **kwargs)
@@ -576,7 +573,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer.control.should_epoch_stop |= not self._batches
         return self._batches, items
 
-    def _with_global_weights(self, log_save_evaluate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def _with_lent_weights(self, log_save_evaluate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         control = self._trainer.control
         if self.session.preempted:
             control.should_evaluate = False
@@ -584,7 +581,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if not (self._training.active and reads_weights):
             log_save_evaluate(*args, **kwargs)
             return
-        with self.session.global_weights():
+        weights = self._training.weights
+        with weights.for_evaluation() if control.should_evaluate else weights.for_checkpoint():
             log_save_evaluate(*args, **kwargs)
             self._trainer.optimizer.train()  # a schedule-free optimizer shifts the weights when its mode changes
         self._training.set_rates()

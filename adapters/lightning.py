@@ -117,8 +117,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         """Whether the last fit() trained until the end of the run."""
         check_options(join, options)
         self._options = options | {"address": address, "stop_run": stop_run, "share_rows": share_rows}
-        self._global_weights = ExitStack()
-        """Holds the session.global_weights() context during validation. Closing it restores the local weights."""
+        self._lent_weights = ExitStack()
+        """Holds the context that lends the weights to a validation. Closing it restores the local weights."""
         self._resuming = ExitStack()
         """Undoes the patches that let fit() resume from a checkpoint beyond its limits, once training begins."""
         self._data_lock = ExitStack()
@@ -229,9 +229,6 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         training.wrap(trainer.fit_loop.epoch_loop, "update_lr_schedulers", partial(self._step_schedulers, trainer))
         for each in _callbacks(trainer, "BaseFinetuning"):
             training.wrap(each, "finetune_function", partial(self._finetune, {}))
-        for each in _callbacks(trainer, "EarlyStopping"):
-            training.skip_for_same_weights(each, "on_train_epoch_end")
-            training.skip_for_same_weights(each, "on_validation_end")
         if pl_module.automatic_optimization:
             _wrap_property(training.cleanup, trainer, "estimated_stepping_batches", self._estimate_steps)
         training.report_copies(trainer.callbacks)
@@ -299,11 +296,11 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self.session is not None and self._training.active:
-            self._global_weights.enter_context(self.session.global_weights())
+            self._lent_weights.enter_context(self._training.weights.for_evaluation())
             self._is_validating = True
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._global_weights.close()
+        self._lent_weights.close()
         if self.session is not None:  # unlike callback_metrics, these exclude the training metrics
             self._training.log(trainer._logger_connector.metrics["callback"])  # noqa: SLF001
         if self._is_validating:
@@ -322,7 +319,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         if self.session is not None and self._training.active and not self._is_validating:
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
             base = {spec.name for spec in self.session.adapter.plan.layout.base}
-            with self.session.global_weights():
+            with self._training.weights.for_checkpoint():
                 # The entries are views of the model, so copy them before the local weights return. The device may have
                 # no room for that, and the frozen base does not change.
                 state = checkpoint[key]
@@ -572,7 +569,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def _leave(self, error: BaseException | None) -> None:
         self._resuming.close()
         self._data_lock.close()
-        self._global_weights.close()
+        self._lent_weights.close()
         self._is_validating = False
         if self.session is not None:
             self._training.close(error)

@@ -56,6 +56,13 @@ class LoopRates:
             training.cleanup.callback(optimizer.register_step_pre_hook(self._scale_rates).remove)
             training.cleanup.callback(optimizer.register_step_post_hook(self._restore_rates).remove)
         self._has_local_rates = len(self._schedules) < len(optimizers)
+        # Every LRScheduler leaves this key, even one that the script has not passed.
+        is_scheduled = any("initial_lr" in group for optimizer in optimizers for group in optimizer.param_groups)
+        self._has_scheduler = scheduler is not None or is_scheduled
+        self._optimizers = optimizers
+        self._first_rates: list[float] | None = None
+        """The rates of a late learner without a scheduler, for as long as they appear to be constant."""
+        self._first_epoch = 0
         self._is_late = False
         self._is_restored = False
         self._missed_epochs = 0
@@ -70,10 +77,22 @@ class LoopRates:
         if self._is_late:
             log.warning("joined_in_mid_run", learner=session.name, message=_STARTS_OVER.format(epoch))
         is_behind = missed_epochs > 0 if is_restored else self._is_late
-        if is_behind and self._has_local_rates and not session.finished:
+        if not (is_behind and self._has_local_rates) or session.finished:
+            return
+        if self._has_scheduler:
             self._training.warn("schedule_is_local", _LOCAL_RATE.format(epoch))
+        else:
+            self._first_epoch = epoch
+            self._first_rates = self._rates()
+
+    def _rates(self) -> list[float]:
+        rates = (group.get("lr") for optimizer in self._optimizers for group in optimizer.param_groups)
+        return [rate for rate in rates if isinstance(rate, float)]  # reading a tensor would wait for its device
 
     def begin_step(self) -> None:
+        if self._first_rates is not None and self._rates() != self._first_rates:
+            self._first_rates = None
+            self._training.warn("schedule_is_local", _LOCAL_RATE.format(self._first_epoch))
         for schedule in self._schedules.values():
             schedule.position_before_step = schedule.scheduler.last_epoch
 
@@ -136,13 +155,13 @@ def _has_position(scheduler: Any) -> bool:
 
 _STARTS_OVER = (
     "this learner begins at epoch {}, where the run is, and assumes that a scheduler was stepped in every earlier one. "
-    'What the script keeps between epochs starts over, so its next "best" checkpoint may replace a better one, and '
-    "early stopping counts from here"
+    'What the script keeps between epochs starts over: its next "best" checkpoint may replace a better one, early '
+    "stopping counts from here, and a learning rate that it has lowered by itself is back at its initial value"
 )
 _LOCAL_RATE = (
     'this learner began at epoch {}, and the run cannot set its learning rate. Like its "best" checkpoint, that starts '
-    "over, unless it is constant or computed from the epoch's number. The run can set the rate if join_epochs() gets "
-    "one torch scheduler per optimizer, other than ReduceLROnPlateau and ChainedScheduler"
+    "over, unless it is computed from the epoch's number. The run can set the rate if join_epochs() gets one torch "
+    "scheduler per optimizer, other than ReduceLROnPlateau and ChainedScheduler"
 )
 _RESTORED = (
     "the scheduler was already at its step {}, but the run would start its schedule over; if the script continues from "

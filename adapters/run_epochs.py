@@ -21,10 +21,8 @@ class RunEpochs:
         self.steps = steps
         self.steps_per_epoch = steps_per_epoch
         self._ended = self.step // steps_per_epoch
-        self._versions = session.adapter.versions
         self._passed = self.step
         self._logging_step = self.step
-        self._passed_at = session.local_steps, session.adapter.versions
 
     @property
     def step(self) -> int:
@@ -39,14 +37,11 @@ class RunEpochs:
 
     def is_epoch_over(self, *, ahead: int = 0) -> bool:
         """Whether the run has completed an epoch, other than its last, after `ahead` more steps of this learner."""
-        # Evaluating the same global weights again would use up the patience of early stopping.
-        has_new_weights = self._session.adapter.versions != self._versions
-        return has_new_weights and (self._ended + 1) * self.steps_per_epoch <= self.step + ahead < self.steps
+        return (self._ended + 1) * self.steps_per_epoch <= self.step + ahead < self.steps
 
     def end_epoch(self) -> None:
         """Record that the trainer has ended an epoch, on request or at the end of its loader."""
         self._ended = round(self.step / self.steps_per_epoch)
-        self._versions = self._session.adapter.versions
 
     def pass_logging_steps(self) -> range:
         """Return the script's steps that this learner's current step stands for. Call it before the session counts it.
@@ -63,12 +58,6 @@ class RunEpochs:
         `ahead` is the number of this learner's steps that the session has not counted yet. The last step is never
         returned, because only the final model completes it.
         """
-        local_steps = self._session.local_steps + ahead
-        versions = self._session.adapter.versions
-        (steps_before, versions_before), self._passed_at = self._passed_at, (local_steps, versions)
-        # Between merges, the global weights do not change, so evaluations wait for the next one. Otherwise, equal
-        # losses would trigger early stopping. A lone learner keeps the exact steps of its script.
-        own_steps = 0 if self._session.adapter.feed.work.has_peers else local_steps - steps_before
-        limit = self.steps if versions != versions_before else self._passed + own_steps
-        previous, self._passed = self._passed, max(self._passed, min(self.step + ahead, self.steps - 1, limit))
+        previous = self._passed
+        self._passed = max(previous, min(self.step + ahead, self.steps - 1))
         return range(previous + 1, self._passed + 1)

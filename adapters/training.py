@@ -27,6 +27,7 @@ from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
 from .batches import reseed_process
+from .evaluation import EvaluationWeights
 from .learning_rate import RateWatch, follow_run
 from .parameters import placeholder_for, requiring_grad, without_optimizer
 
@@ -118,6 +119,7 @@ class Training:
         self.session = session
         self.feed = session.adapter.feed
         self.sizer = self.feed.work.sizer
+        self.weights = EvaluationWeights(session)
         self.feed.declare_loader()
         session.adapter.allow_without_optimizer([*untrained, *added_later])
         self._warnings = session.adapter.warnings
@@ -172,22 +174,6 @@ class Training:
             return wrapper(*args, **kwargs)
 
         wrap(self.cleanup, owner, method, note_call)
-
-    def skip_for_same_weights(self, callback: Any, hook: str) -> None:
-        """Until close(), skip a callback's hook if nothing was merged since its previous call.
-
-        An evaluation then repeats its previous result, as during an outage, which early stopping takes for a plateau.
-        """
-        judged_versions = None
-
-        def call(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-            nonlocal judged_versions
-            if self.session.adapter.versions == judged_versions:
-                return None
-            judged_versions = self.session.adapter.versions
-            return original(*args, **kwargs)
-
-        wrap(self.cleanup, callback, hook, call)
 
     def follow(self, scheduler: Any, period: float = 1) -> None:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
@@ -331,7 +317,9 @@ _FOR_TRAINERS = {
         "this learner joined in mid-run, but its learning rate schedule counts its own steps, so it does not match "
         "those of the others; use a schedule that depends only on the step, and let the trainer step it"
     ),
-    "steps_skipped": "the script skips many optimizer steps, and their work is not merged; try bf16 instead of fp16",
+    "steps_skipped": (
+        "the script skips many optimizer steps, and their work is not merged; if it trains in fp16, try bf16 instead"
+    ),
     "no_tokens": "several batches in a row had no tokens, so they were not merged; check the data and its masks",
 }
 """Replacements for the warnings whose usual advice is to call the session, which these scripts do not do."""

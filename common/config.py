@@ -114,7 +114,7 @@ ADOPT_NAMES = ("rebase", "overwrite")
 AdoptName = Annotated[str, ADOPT_NAMES]
 DEPRECATED_ADOPT = "hybrid"
 """The default of --adopt up to version 0.9.0, whose runs have stored it. It now means rebase."""
-Divide = Literal["batch", "steps"]
+Divide = Literal["auto", "batch", "steps"]
 InnerOptimizerName = Literal["adamw", "muon"]
 PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
 ALL_LEARNERS = -1
@@ -323,11 +323,11 @@ class RunSettings(Settings):
     adopt: AdoptName = "rebase"
     """How a learner applies a merged fragment. rebase: if its delta was in the merge, it keeps the steps that it has
     taken since. overwrite: it discards those steps, as in the paper."""
-    divide: Divide = "batch"
-    """What learners that share a job divide. batch: each takes every step, on its share of the micro-batches and, if
-    those are too few, of their rows. steps: each keeps whole batches and takes fewer steps, with a later decay of the
-    learning rate. Choose steps for a loss that compares the rows of a batch, for slow links, or for GPUs that small
-    batches would leave idle."""
+    divide: Divide = "auto"
+    """What learners that share a job divide. auto: each takes every step, on its share of the micro-batches and, if
+    those are too few, of their rows, unless its first steps show that the script needs whole batches. batch: the same
+    without that check, for a GPU that fits only its share. steps: each keeps whole batches and takes fewer steps, with
+    a later decay of the learning rate; choose it for slow links, or for GPUs that small batches would leave idle."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""

@@ -10,6 +10,7 @@ LEARNER_WARNINGS = {
     "callback_copies_weights": "A callback keeps its own weights",
     "data_warning": "Part of the data is not used",
     "epochs_differ": "The scripts have different lengths",
+    "evaluations_are_local": "A site has evaluated its local weights",
     "fewer_steps": "Each learner takes fewer steps than the script",
     "final_weights_restored": "A hook's weights were discarded",
     "frozen_changed": "The model file lacks changed frozen tensors",

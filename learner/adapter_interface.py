@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from statistics import median
 
 from torch import Tensor
 
@@ -28,6 +30,9 @@ class AdapterInterface:
         incarnation: A random number that distinguishes this session from others with the same name.
         feed: Divides the training data among the learners.
         warnings: Sends warnings to the log and to the run's summary.
+        shares_data: Whether this learner has the same data as the others.
+        lend_weights: `lend_weights(is_global=True)` is Session.global_weights(). With False, the model keeps its local
+            weights, but the block's time and its changes to the weights do not count either.
     """
 
     def __init__(
@@ -41,11 +46,14 @@ class AdapterInterface:
         exchange: ModelExchange,
         boundaries: BoundaryHandler,
         local_state: LocalState,
+        lend_weights: Callable[..., AbstractContextManager[object]],
     ) -> None:
         self.settings = settings
         self.incarnation = link.me.incarnation
         self.feed = feed
         self.warnings: ModelWarnings = checks.warnings
+        self.shares_data = link.me.shares_data
+        self.lend_weights = lend_weights
         self._link = link
         self._checks = checks
         self._job_check = job_check
@@ -77,6 +85,12 @@ class AdapterInterface:
     def versions(self) -> tuple[int, ...]:
         """For each fragment, the version (its number of merges) that was last loaded into the model."""
         return self._exchange.versions
+
+    @property
+    def unmerged_steps(self) -> float:
+        """The number of this learner's latest steps that the global weights lack, as a median over the fragments."""
+        counters = self._exchange.counters
+        return counters.now.steps - median(fragment.since.steps for fragment in counters.fragments)
 
     @property
     def ramp(self) -> float:

@@ -149,15 +149,17 @@ def _advice(name: str, known: Sequence[str]) -> str:
     return f"did you mean {similar[0]}?" if similar else f"it takes {', '.join(known)}"
 
 
-def check_first_training(address: str | Sequence[str] | None) -> None:
-    """Raise SettingError if this launched command has already trained in the run at `address`."""
+_ONE_TRAINER = (
+    "a run covers one call to train() or fit(), so start a separate run for each stage or fold. If only one Trainer "
+    "should join, begin the script with `from decoupled_diloco import attach`, and call attach() on that Trainer"
+)
+
+
+def check_first_training(address: str | Sequence[str] | None, advice: str = _ONE_TRAINER) -> None:
+    """Raise SettingError, with `advice`, if this launched command has already trained in the run at `address`."""
     is_launchers_run = address is None or address_text(address) == _variable("broker")
     if is_launchers_run and outcome.command_has_trained():
-        raise SettingError(
-            "this command has already finished training; a run covers one call to train() or fit(), so start a "
-            "separate run for each stage or fold. If only one Trainer should join, begin the script with "
-            "`from decoupled_diloco import attach`, and call attach() on that Trainer"
-        )
+        raise SettingError(f"this command has already finished training; {advice}")
 
 
 def names_a_run(address: str | Sequence[str] | None) -> bool:

@@ -24,7 +24,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from statistics import fmean
 from traceback import walk_tb
@@ -112,6 +112,10 @@ _OUT_OF_MEMORY = (
 _SMALLER_BATCH = (
     "This may be caused by the run's first smaller batch: the learners divide each batch, and this one has just been "
     "given {} rows. If the script needs whole batches, start the run with --divide steps"
+)
+_WHOLE_BATCH = (
+    "A learner's first steps use the script's whole batch, to check that dividing it is safe. If the device fits only "
+    "this learner's share of the rows, start the run with --divide batch"
 )
 _MAY_NOT_STOP = (
     "this learner may not end the run, so the run continues; end it with `diloco stop {run}`, or grant the permission "
@@ -348,9 +352,9 @@ class Session:
         self._checkpoint_step = joined.t
         """The global step at which should_checkpoint() last returned True."""
         self._evaluated: tuple[int, tuple[int, ...]] | None = None
-        """The step and versions that global_weights() last loaded, for log() to report. None after the next step."""
+        """The step and versions that were last lent to the script, for log() to report. None after the next step."""
         self._swapped: tuple[list[Tensor], list[Tensor]] | None = None
-        """Inside global_weights(): the saved local parameters, and the public vectors that replace them."""
+        """While weights are lent: the saved local parameters, and the public vectors that replace them, if any."""
 
         # The adoption check compares the weights from before and after this block. Other checks start after it.
         adoption = AdoptionCheck(max(local_model.sources(joined.plan.fragments[0]), key=Tensor.numel))
@@ -406,6 +410,7 @@ class Session:
             exchange=self._exchange,
             boundaries=self._boundaries,
             local_state=self._local_state,
+            lend_weights=self._lend_weights,
         )
         if group is not None:
             on_inputs_exhausted(self, group, Session._mirror_steps)
@@ -521,7 +526,9 @@ class Session:
         self._evaluated = None
         with self._leaving_if_out_of_memory():
             self._boundaries.handle(pending)
-        self._job_check.check(self._link.mailbox.work, self.local_steps)
+        if step.tokens is not None and self._feed.check is not None:
+            self._feed.check.end_step()
+        self._job_check.check(self._link.mailbox.work, self._recorder.timer, self.local_steps)
         self._recorder.end_call()
 
         # 3. After the run's last step, wait for the final model.
@@ -836,24 +843,28 @@ class Session:
         """
         return self._local_state.restore(state_dict, self._progress_now())
 
-    @contextmanager
-    def global_weights(self) -> Iterator[tuple[int, ...]]:
+    def global_weights(self) -> AbstractContextManager[tuple[int, ...]]:
         """Temporarily load the latest global weights into the model, for example to evaluate them.
 
         The local weights are restored exactly on exit, from a copy of the trainable parameters. A large copy is kept in
         a temporary file if a disk has room, and otherwise in host memory (see docs/train/gpus.md). Time inside
         the block counts as neither training nor waiting.
 
-        Yields:
-            The version of each fragment.
+        Returns:
+            A context manager that yields the version of each fragment.
 
         Raises:
             DilocoError: The call is nested, follows close(), or comes from a different process or thread.
         """
+        return self._lend_weights(is_global=True)
+
+    @contextmanager
+    def _lend_weights(self, *, is_global: bool) -> Iterator[tuple[int, ...]]:
+        """Like global_weights(). Unless `is_global`, the model keeps its local weights, which have no versions."""
         self._guard.check_may_swap()
         local_model = self._exchange.local_model
         entered_at = self._link.now()
-        public = self._lockstep.newest(self._exchange.anchors)
+        public = self._lockstep.newest(self._exchange.anchors) if is_global else ()
         versions = tuple(fragment.version for fragment in public)
         kept = local_model.keep_parameters()
         vectors = [fragment.vector for fragment in public]
@@ -863,7 +874,8 @@ class Session:
         self._checks.steps.before_swap()
         saving_seconds = self._link.now() - entered_at
         try:
-            local_model.load_public(vectors)
+            if is_global:
+                local_model.load_public(vectors)
             yield versions
         finally:
             # A process forked inside the block may share the parameters' memory. The block of an abandoned session
@@ -896,10 +908,13 @@ class Session:
             error: The exception that ended training, if any. It determines whether the run reports this learner as
                 stopped, diverged or failed.
         """
-        rows = self._link.mailbox.work.sizer.untried_rows
-        is_script_error = isinstance(error, Exception) and not isinstance(error, DilocoError)
-        if rows is not None and is_script_error and not self._guard.is_closed:
-            add_note(error, _SMALLER_BATCH.format(rows))
+        sizer = self._link.mailbox.work.sizer
+        is_script_error = isinstance(error, Exception) and not (isinstance(error, DilocoError) or self._guard.is_closed)
+        if is_script_error and isinstance(error, torch.OutOfMemoryError):
+            if sizer.divides_rows and self._feed.check is not None and self._feed.check.whole_batches_due():
+                add_note(error, _WHOLE_BATCH)
+        elif is_script_error and sizer.untried_rows is not None:
+            add_note(error, _SMALLER_BATCH.format(sizer.untried_rows))
         self._leave(_abort_reason(error))
 
     def __enter__(self) -> Self:
@@ -921,6 +936,8 @@ class Session:
         self._guard.is_closed = True
         open_sessions.discard(self)
         self._checks.optimizers.close()
+        if self._feed.check is not None:
+            self._feed.check.close()
         now = self._link.now()
         upload_deadline = None
         with ExitStack() as afterwards:
@@ -955,7 +972,8 @@ class Session:
         try:
             yield
         finally:
-            self._exchange.local_model.load_public(vectors)
+            if vectors:
+                self._exchange.local_model.load_public(vectors)
 
     def _load_global_model(self, joined: Joined) -> None:
         if replaced := self._exchange.begin(joined):
@@ -1032,4 +1050,4 @@ def _is_clean_exit(error: BaseException) -> bool:
         return False
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     methods = {frame.f_code.co_name for frame in frames if frame.f_globals is globals()}
-    return methods <= {"global_weights"} and not includes_signal_handler(frames)
+    return methods <= {"_lend_weights"} and not includes_signal_handler(frames)

@@ -34,12 +34,20 @@ FEW_CYCLES = 5
 MOST_STEPS = 0.85
 """With this fraction of its script's steps, a learner hardly cuts the script's counters and schedule short."""
 
-LimitReason = Literal["rows", "batch_norm", "accumulation", "script", "batch_size", "option", "upgrade"]
+Finding = Literal["skipped_batches", "class_weights", "in_batch_classes"]
+"""The ways in which a learner can find that smaller batches change its script (learner/checks/batch_check.py)."""
+LimitReason = Literal[
+    Finding, "rows", "batch_norm", "accumulation", "script", "loader", "batch_size", "option", "upgrade"
+]
 LIMIT_REASONS: dict[LimitReason, str] = {
+    "skipped_batches": "the script skips smaller batches",
+    "class_weights": "the loss is a mean with class weights, which smaller batches would weaken",
+    "in_batch_classes": "the loss compares the rows of a batch",
     "rows": "a batch has fewer rows than there are learners",
     "batch_norm": f"batch norm needs {MIN_BATCH_NORM_ROWS} rows per rank",
-    "accumulation": "the micro-batches are too small to divide (enlarge them, or loop over session.steps())",
+    "accumulation": "the micro-batches are too small to divide",
     "script": "the script's loader or loss needs whole batches",
+    "loader": "the loader cannot make smaller batches",
     "batch_size": "the Job has no batch_size",
     "option": "--divide steps keeps every batch whole",
     "upgrade": "the run began with version 0.8.0, which did not divide rows",
@@ -165,8 +173,8 @@ class SharedJob(Record, frozen=True):
         sharers = max(2, learners)
         if self.divides_rows(sharers):
             text += (
-                "; they divide the rows of each batch, so if your loss compares a batch's rows, or needs their number, "
-                "pass --divide steps"
+                "; they divide the rows of each batch, so pass --divide steps if you train a summed loss with SGD, or "
+                "if a custom or compiled loss compares the rows"
             )
         elif self.accumulation > 1:
             text += (

@@ -17,7 +17,7 @@ from ..config import (
 )
 from ..data.corpus import DataReport, LearnerAssignment
 from ..data.job import Job
-from ..data.plan import JobState, RowLimit, SharedJob
+from ..data.plan import Finding, JobState, RowLimit, SharedJob
 from ..hardware import Hardware
 from ..model_warnings import LEARNER_WARNINGS, WARNING_CHARACTERS
 from ..schema import (
@@ -36,7 +36,7 @@ from ..schema import (
 from ..tensors.fragments import Provenance
 from ..version import __version__
 
-PROTOCOL = 29
+PROTOCOL = 30
 """Version of the wire format, in every header. Both sides must use the same. A new optional field does not raise it."""
 MAX_LOSS = MAX_LR = 1e15
 """The largest loss (MAX_LOSS) and learning rate (MAX_LR) in a valid message. Senders clamp their values to them."""
@@ -435,6 +435,8 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """The part of the script's batch in a recent step, averaged like `step_seconds`, so that both give a speed."""
     mean_batch_share: BatchShare = 1.0
     """The same, averaged over all `local_steps`."""
+    finding: Finding | None = None
+    """Why the script needs whole batches, if the learner has found that it does."""
 
 
 @dataclass(frozen=True, kw_only=True)

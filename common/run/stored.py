@@ -15,7 +15,7 @@ import msgspec
 from ..errors import SettingError
 from ..schema import Record, to_builtins
 
-FORMAT = 20
+FORMAT = 21
 """The format that this version writes. Increase it only for a change that an older reader must not ignore."""
 OLDEST_FORMAT = 19
 """The oldest format that this version reads. Never increase it."""

@@ -7,11 +7,12 @@ from collections.abc import Callable
 
 from ...common.config import ENDLESS_STEPS, RunSettings
 from ...common.data.job import Job
-from ...common.data.plan import LIMIT_REASONS, MOST_STEPS, SHORT_JOB_STEPS, SharedJob, describe_steps
+from ...common.data.plan import LIMIT_REASONS, MOST_STEPS, SHORT_JOB_STEPS, LimitReason, SharedJob, describe_steps
 from ...common.durations import format_duration
 from ...common.log import get_logger
 from ...common.net.messages import SyncerHeartbeat
 from ..state.identity import Identity
+from ..state.timing import StepTimer
 from ..state.work import LearnerProgress
 from .model_warnings import ModelWarnings
 
@@ -22,13 +23,32 @@ STALE_STEPS = 4
 _NOT_SCALED = (
     "the learning rate does not follow the run. Each learner takes only part of the script's steps, so a schedule that "
     "counts its own steps or epochs is cut off before it has decayed, and the model can be worse than one machine's. "
-    "Call session.learning_rate() for every step. If the rate is constant, keep the script's steps with gradient "
-    "accumulation or --steps {}, or train for more epochs (see docs/train/run-length.md#divide-the-steps)"
+    "Call session.learning_rate() for every step. If the rate is constant, keep the script's steps with --steps {}, or "
+    "train for more epochs (see docs/train/run-length.md#divide-the-steps)"
 )
 _FEWER_STEPS = (
     "each of {learners} learners takes only about {steps} of the script's {script_steps} steps, because {why}"
 )
-_REMEDIES = "keep the steps with gradient accumulation, which the learners divide, or train for more epochs"
+_MORE_ROWS = "use fewer learners, or a larger batch"
+_REMEDIES: dict[LimitReason, str] = {
+    "rows": _MORE_ROWS,
+    "batch_norm": f"{_MORE_ROWS}, or freeze the batch norm layers",
+    "accumulation": "use larger micro-batches with less accumulation, or loop over session.steps()",
+    "loader": "use a plain DataLoader with a batch_size, without a prefetcher around it or a custom batch sampler",
+    "batch_size": "give the Job a batch_size",
+    "option": "omit that option if the script can train on smaller batches",
+    "upgrade": "start a new run",
+    "skipped_batches": "train on every batch, and drop an epoch's incomplete one with drop_last=True",
+    "class_weights": 'compute the loss with reduction="none", and divide its mean by the mean weight of the dataset',
+}
+"""How to keep the script's steps, by the reason for which its rows are not divided any further."""
+MIN_SAVING = 0.2
+"""If dividing the rows saves less than this fraction of a step's time, the user is told."""
+_NO_SAVING = (
+    "dividing the batch saves little or no time: a step takes {divided:.3g} ms on this learner's share of the rows, "
+    "and {whole:.3g} ms on all of them, so the run will end about when one machine would. To finish sooner, pass "
+    "--divide steps, with which each learner takes fewer steps, or use a larger batch"
+)
 _MISCOUNTED = (
     "the job implies {:.4g} rows per step, but the loader draws a very different number, so the run's length and its "
     "passes are wrong; the job's batch_size must be the rows of one optimizer step, over all ranks and micro-batches"
@@ -50,9 +70,12 @@ class JobCheck:
         self._checks_count = is_first_rank
         self._checks_rate = is_first_rank
         self._checks_steps = is_first_rank
+        self._checks_saving = is_first_rank
+        self._is_first_rank = is_first_rank
         self._checked_learners = 1
+        self._checked_job: SharedJob | None = None
 
-    def check(self, work: LearnerProgress, steps: int) -> None:
+    def check(self, work: LearnerProgress, timer: StepTimer, steps: int) -> None:
         """Log any warnings that are due. Call it after each step, with this learner's step count."""
         if self._checks_count and work.is_miscounted:
             self._checks_count = False
@@ -61,6 +84,16 @@ class JobCheck:
         share = work.schedule.share
         if job is None or share is None or not (work.has_peers and steps > STALE_STEPS):
             return
+        if self._checked_job is not None and job.row_limit != self._checked_job.row_limit and self._is_first_rank:
+            log.info("run_length", message=f"the plan has changed: {job.describe(work.schedule.learners)}")
+            self._checks_rate = True
+            self._checked_learners = 1
+        self._checked_job = job
+        if self._checks_saving and (divided_seconds := timer.divided_step_seconds):
+            self._checks_saving = False
+            if 0 < (1 - MIN_SAVING) * timer.whole_step_seconds < divided_seconds and not work.finding:
+                message = _NO_SAVING.format(divided=1e3 * divided_seconds, whole=1e3 * timer.whole_step_seconds)
+                self._warnings.warn("dividing_saves_no_time", message)
         if self._checks_rate:
             self._checks_rate = False
             keeps_most_steps = job.keeps_steps or share.batch_fraction >= MOST_STEPS * work.sizer.min_batch_share
@@ -83,9 +116,9 @@ class JobCheck:
         if job.keeps_steps or learners <= job.accumulation or divisor == 1:
             return
 
-        why = LIMIT_REASONS[job.row_limit.reason]
+        reason = work.sizer.row_limit.reason if job.row_limit.reason == "script" else job.row_limit.reason
         message = _FEWER_STEPS.format(
-            learners=learners, steps=round(job.steps / divisor), script_steps=job.steps, why=why
+            learners=learners, steps=round(job.steps / divisor), script_steps=job.steps, why=LIMIT_REASONS[reason]
         )
         is_rate_constant = self.schedule is not None and self.schedule(0.5) == self.schedule(0.99)
         if is_rate_constant:
@@ -97,7 +130,9 @@ class JobCheck:
         else:
             return
         self._checks_steps = False
-        self._warnings.warn("fewer_steps", f"{message}. The model may be worse than one machine's: {risk}; {_REMEDIES}")
+        remedy = f"To keep the steps, {_REMEDIES[reason]}. Otherwise, train" if reason in _REMEDIES else "Train"
+        message += f". The model may be worse than one machine's: {risk}. {remedy} for more epochs"
+        self._warnings.warn("fewer_steps", message)
 
 
 def announce_length(me: Identity, heartbeat: SyncerHeartbeat, warnings: ModelWarnings) -> None:

@@ -25,6 +25,7 @@ from ...common.config import RunSettings
 from ...common.data.corpus import MAX_READERS
 from ...common.errors import SettingError
 from ...common.net.messages import LoaderKind
+from ..checks.batch_check import BatchCheck
 from ..checks.model_warnings import ModelWarnings
 from ..checks.row_sample import sample_rows
 from ..net.link import SessionLink
@@ -52,6 +53,7 @@ class Feed:
         work: The learner's part of the job.
         is_divided: Whether the run decides what the current loader reads.
         has_fixed_name: Whether the learner has the same name after a restart.
+        check: Checks the script under --divide auto. None until a loader's rows can be divided.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class Feed:
         self.work = link.mailbox.work
         self.is_divided = False
         self.has_fixed_name = True
+        self.check: BatchCheck | None = None
         self._link = link
         self._lockstep = lockstep
         self._timer = timer
@@ -127,8 +130,9 @@ class Feed:
         self._shared_batches = None
         self._row_divider = None
         self.is_divided = False
+        self.work.sizer.has_plain_loader = loaders.can_divide_rows(loader)
         if not loaders.can_share_stream(loader):
-            self.is_divided = self._divide_table(loader, cleanup)
+            self.is_divided = self._divide_table(loader, cleanup, accumulation)
         elif self._link.me.shares_data or loaders.shards_of(loader) is not None:
             self._divide_stream(loader, cleanup, accumulation, max_passes, prefetched, skips_trained=skips_trained)
             self.is_divided = True
@@ -148,6 +152,11 @@ class Feed:
             self._row_divider.count_trained(len(batches))
         for batch in batches if self._link.me.shares_data else ():
             self._hasher.add(batch)
+
+    def note_unstepped(self, batches: int) -> None:
+        """Record that the script has taken this many batches without a step, if they are counted only at the step."""
+        if self._row_divider is not None:
+            self._row_divider.note_unstepped(batches)
 
     def tally_rows(self, batch: object) -> None:
         """Add the rows of a step to the count of distinct ones. `batch` is what the script has passed, or None."""
@@ -175,6 +184,11 @@ class Feed:
     def _may_divide_rows(self, loader: Any) -> bool:
         allows_it = self.work.sizer.may_divide_rows and self.work.job.divide_rows and self._link.me.shares_data
         return allows_it and loaders.can_divide_rows(loader)
+
+    def _new_row_divider(self, accumulation: int, reads_per_batch: int = 1) -> RowDivider:
+        if self._settings.divide == "auto" and self.check is None:  # a trainer may reload its loader in each epoch
+            self.check = BatchCheck(self.work, accumulation)
+        return RowDivider(self.work, self.check, reads_per_batch)
 
     def declare_micro_batches(self, per_epoch: int) -> None:
         """Declare the micro-batches in an epoch, so that shares of the batch allow for its short last step."""
@@ -244,7 +258,7 @@ class Feed:
             world_size=self._lockstep.data_world_size if split_ranks else 1,
         )
 
-    def _divide_table(self, loader: Any, cleanup: ExitStack) -> bool:
+    def _divide_table(self, loader: Any, cleanup: ExitStack, accumulation: int) -> bool:
         rows = loaders.count_rows([loader])
         is_described = rows is not None and (rows == self.work.job.dataset_size or self._has_job_epoch(loader))
         positions = self.work.table_size if self._link.me.shares_data and is_described else 0
@@ -256,13 +270,13 @@ class Feed:
         ):
             return False
         if batcher is not None:
-            self._divide_table_rows(base, batcher, cleanup)
+            self._divide_table_rows(base, batcher, cleanup, accumulation)
         loaders.limit_prefetch(loader, cleanup)
         self.declare_micro_batches(len(loader))
         self._link.mailbox.row_tally.loader_kind = "table"
         return True
 
-    def _divide_table_rows(self, loader: Any, batcher: Any, cleanup: ExitStack) -> None:
+    def _divide_table_rows(self, loader: Any, batcher: Any, cleanup: ExitStack, accumulation: int) -> None:
         """Let a DataLoader that reads the leased rows yield smaller batches. `batcher` is its plain BatchSampler."""
         outermost = loader.batch_sampler
         processes = getattr(outermost, "num_processes", 1)  # if Accelerate splits the batches among the ranks
@@ -275,7 +289,7 @@ class Feed:
             draw = partial(batcher.sampler.draw_batch, shard=shard)
         else:
             return  # the script has wrapped Session.sampler() in a sampler of its own
-        self._row_divider = RowDivider(self.work)
+        self._row_divider = self._new_row_divider(accumulation)
         sampler = DividedBatchSampler(outermost, rows, mean_rows, draw, self._row_divider)
         replace_batch_sampler(loader, sampler, cleanup)
 
@@ -370,7 +384,7 @@ class Feed:
         reads_rows = streams.reads_rows(base) and (shards is not None or files > 1)
         read_epoch = partial(streams.read_epoch, reader, original, reads_rows=reads_rows)
         if collator is not None:
-            self._row_divider = RowDivider(self.work, reads_per_batch)
+            self._row_divider = self._new_row_divider(accumulation, reads_per_batch)
             fewest = partial(lockstep.agree_on_data, decide=min)
             pieces = PieceReader(collator, base.batch_size, self._row_divider, fewest)
             read_epoch = partial(pieces.read, read_epoch, len(base) if loaders.count_rows([base]) else None)

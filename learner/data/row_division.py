@@ -27,6 +27,7 @@ from torch.utils.data import DataLoader, default_collate
 
 from ...common.data.job import Job
 from ...common.data.plan import MIN_BATCH_NORM_ROWS, RowLimit
+from ..checks.batch_check import BatchCheck
 from ..state.row_queue import Drawn
 from ..state.work import LearnerProgress
 from .loaders import copy_batch
@@ -76,6 +77,8 @@ class _Iteration:
     is_divided: bool = False
     """Whether any of its batches was smaller than the script's."""
     has_ended: bool = False
+    whole_batches_due: int = 0
+    """How many more of its batches must be whole, for the check of the script."""
 
 
 class RowDivider:
@@ -83,20 +86,32 @@ class RowDivider:
 
     Args:
         work: The learner's progress, whose sizer chooses the sizes.
+        check: Overrides them while it compares whole batches with smaller ones. None with --divide batch.
         reads_per_batch: The batches that this process reads for each one that it trains on. With Accelerate's
             dispatcher, the first rank reads those of all ranks.
     """
 
-    def __init__(self, work: LearnerProgress, reads_per_batch: int = 1) -> None:
+    def __init__(self, work: LearnerProgress, check: BatchCheck | None, reads_per_batch: int = 1) -> None:
         self.work = work
         self.reads_per_batch = reads_per_batch
+        self._check = check
         self._iteration = _Iteration()
+
+    def new_iteration(self) -> _Iteration:
+        due = 0 if self._check is None else self._check.whole_batches_due()
+        return _Iteration(whole_batches_due=due * self.reads_per_batch)
+
+    def next_rows(self, iteration: _Iteration, whole_rows: int) -> int:
+        """Return the rows per rank of the next batch that an iteration reads. The script's has `whole_rows`."""
+        stays_whole = self._check is not None and (iteration.whole_batches_due > 0 or self._check.needs_whole_batches)
+        return whole_rows if stays_whole else self.work.sizer.next_rows()
 
     def note_read(self, iteration: _Iteration, batch: _Batch) -> None:
         # A script may also peek at its loader, or evaluate on it. The steps train on the iteration that was read last.
         self._iteration = iteration
         iteration.untrained.append(batch)
         iteration.is_divided |= batch.rows is not None
+        iteration.whole_batches_due -= batch.rows is None
 
     @property
     def outlasts_length(self) -> bool:
@@ -114,8 +129,19 @@ class RowDivider:
         trained = [untrained.popleft() for _ in range(min(batches * self.reads_per_batch, len(untrained)))]
         for batch in trained:
             self.work.sizer.count_micro_batch(batch.rows)
+        for batch in trained[:: self.reads_per_batch]:
+            self._show_to_check(batch)
         if trained and trained[-1].positions is not None:
             self.work.complete_all_but(sum(batch.positions or 0 for batch in untrained))
+
+    def note_unstepped(self, batches: int) -> None:
+        """Record that the script has taken `batches` batches, which have not been counted, without a step."""
+        if batches <= len(self._iteration.untrained):
+            self._show_to_check(self._iteration.untrained[batches - 1])
+
+    def _show_to_check(self, batch: _Batch) -> None:
+        if self._check is not None:
+            self._check.count_batch(is_whole=batch.rows is None)
 
 
 # --- map-style datasets ----------------------------------------------------------------------------------------------
@@ -154,8 +180,9 @@ class DividedBatchSampler:
 
     def __iter__(self) -> Iterator[list[Any]]:
         work = self._divider.work
-        iteration = _Iteration()
-        rows_left = len(self) * self._mean_rows
+        iteration = self._divider.new_iteration()
+        epoch_rows = len(self) * self._mean_rows
+        rows_left = epoch_rows
         drawn: Drawn | None = None
 
         whole_batches = iter(self._original)
@@ -172,8 +199,8 @@ class DividedBatchSampler:
         if drawn is None:
             drawn = work.new_iteration(follows_epoch=False)
         while rows_left > 0:
-            rows = work.sizer.next_rows()
-            indices, positions = self._draw(drawn, rows)
+            rows = self._divider.next_rows(iteration, self._rows)
+            indices, positions = self._draw(drawn, min(rows, math.ceil(epoch_rows)))
             rows_left -= rows
             iteration.has_ended = rows_left <= 0
             self._divider.note_read(iteration, _Batch(None if rows == self._rows else rows, positions))
@@ -230,6 +257,7 @@ class PieceReader:
 
     def __init__(self, collator: PieceCollator, rows: int, divider: RowDivider, fewest: Callable[[int], int]) -> None:
         self._collator = collator
+        self._rows = rows
         self._divider = divider
         self._fewest = fewest
         self._pieces: deque[list[Any]] = deque()
@@ -250,8 +278,8 @@ class PieceReader:
             self._pieces.appendleft([rows, copy_batch(batch)])  # the next read may refill its buffer
         self._last_yielded.clear()
 
-        iteration = _Iteration()
-        self._resize()
+        iteration = self._divider.new_iteration()
+        self._resize(iteration)
         for number, pieces in enumerate(read_epoch(), 1):
             self._pieces += pieces
             # The ranks must take the same number of steps, but their last batches may differ in length, and their
@@ -264,8 +292,8 @@ class PieceReader:
                 iteration.has_ended = number == length and index == count
                 self._divider.note_read(iteration, _Batch(rows))
                 yield batch
-            self._resize()
+            self._resize(iteration)
         self._last_yielded.clear()  # a step that spans two epochs has yet to count them
 
-    def _resize(self) -> None:
-        self._collator.piece_rows.fill_(self._divider.work.sizer.next_rows())
+    def _resize(self, iteration: _Iteration) -> None:
+        self._collator.piece_rows.fill_(self._divider.next_rows(iteration, self._rows))

@@ -75,6 +75,7 @@ class HeartbeatReporter:
         self._sent_at = 0.0
         self._due = 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
+        self._has_reported_finding = False
         self.was_member = False
         """Whether this learner was ever admitted as a member. Only then does the syncer accept its metrics."""
         self._metrics_due = 0.0
@@ -111,6 +112,9 @@ class HeartbeatReporter:
         if status is not None and status.remaining != self._remaining:
             self._remaining = status.remaining
             self._due = now  # the end of the run may be waiting for this
+        if self._mailbox.work.finding and not self._has_reported_finding:
+            self._has_reported_finding = True
+            self._due = now  # the learners train on batches that are too small until the syncer knows
         report = self._mailbox.work.report
         if report is not None and report.is_waiting and report != self._was_waiting_with:
             # A reader that continues without a lease changes its report with each batch.
@@ -221,6 +225,7 @@ class HeartbeatReporter:
             mean_step_seconds=_seconds(times.mean_step_seconds),
             batch_share=times.batch_share,
             mean_batch_share=times.mean_batch_share,
+            finding=self._mailbox.work.finding,
         )
 
 

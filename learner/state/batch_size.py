@@ -35,6 +35,7 @@ class BatchSizer:
         mean_accumulation: Their mean over an epoch, which is lower if each epoch ends with a short step.
         batch_norms: The model's batch norm layers.
         row_scale: Multiplies the rows of the learner's share, to keep a fast learner within the script's steps.
+        has_plain_loader: False once the script has shown a loader that cannot make smaller batches.
     """
 
     def __init__(self, accumulation: int = 1) -> None:
@@ -42,6 +43,7 @@ class BatchSizer:
         self.mean_accumulation: float = accumulation
         self.batch_norms: Sequence[nn.Module] = ()
         self.row_scale = 1.0
+        self.has_plain_loader = True
         self._job: SharedJob | None = None
         self._share: JobShare | None = None
         self._micro_batches: int | None = None
@@ -96,6 +98,11 @@ class BatchSizer:
         """Whether the run's job allows micro-batches with fewer rows than the script's."""
         return self._job is not None and self._job.row_limit.fraction < 1
 
+    @property
+    def divides_rows(self) -> bool:
+        """Whether this learner's current share is less than one of the script's micro-batches."""
+        return self._share is not None and self._share.divides_rows and self._exact_micro_batches(self._share) < 1
+
     def allow_rows(self, sizes: Sequence[int], mean_rows: float) -> None:
         """Declare the sizes that the loader can give a micro-batch, in rows per rank.
 
@@ -111,7 +118,7 @@ class BatchSizer:
     def row_limit(self) -> RowLimit:
         """The smallest micro-batch that this learner can train on, given its loader and its model."""
         if not self._allowed_rows:
-            return RowLimit(reason="script")
+            return RowLimit(reason="script" if self.has_plain_loader else "loader")
         fewest = self._usable_rows()[0]
         return RowLimit(fraction=fewest / self._allowed_rows[-1], reason="batch_norm" if fewest > 1 else "rows")
 
@@ -125,10 +132,10 @@ class BatchSizer:
         whole = self._allowed_rows[-1]
         if self._share is None:  # as during a restart of the syncer
             return self._rows
-        fraction = self._exact_micro_batches(self._share)
-        if not (self._share.divides_rows and fraction < 1):
+        if not self.divides_rows:
             self._rows = whole
             return whole
+        fraction = self._exact_micro_batches(self._share)
 
         def error(rows: int) -> float:
             return abs(math.log(rows / max(1.0, self.row_scale * fraction * self._mean_rows)))

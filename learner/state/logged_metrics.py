@@ -46,7 +46,7 @@ class PendingMetrics:
         self._warned: set[str] = set()
 
     def put(self, values: Mapping[Any, Any], step: int, versions: tuple[int, ...] = ()) -> None:
-        """Store the values that were measured at global step `step`, on the fragments with these `versions`."""
+        """Store the values that were measured at global step `step`, on these `versions`, or on local weights."""
         for key, value in values.items():
             name = _OTHER_CHARACTER.sub("_", str(key))
             number = as_number(value)
@@ -127,7 +127,7 @@ class PendingMetrics:
                 return False
             self._count += 1
             self._rows[name] = self._count, row
-            if value is not None and is_evaluation_loss(name):
+            if value is not None and versions and is_evaluation_loss(name):
                 self._store_evaluation((name, step, value, versions))
             return True
 

@@ -6,6 +6,7 @@ from collections import deque
 from dataclasses import dataclass
 from itertools import pairwise
 from operator import lt
+from statistics import median_low
 from typing import NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, OUT_OF_TIME, SILENT_HEARTBEATS
@@ -265,6 +266,12 @@ class RunClock:
         return max(at_least, min(self._trained, elapsed / pacer_seconds))
 
 
+TIMED_STEPS = 8
+"""The duration of a step on whole batches, and on smaller ones, is the median of up to this many recent steps."""
+SMALL_BATCH_SHARE = 2 / 3
+"""A step on more of the batch than this says too little about the time that dividing saves."""
+
+
 class StepTimes(NamedTuple):
     """How long a learner's steps take, and its total time in training and in session calls, for its heartbeats."""
 
@@ -297,6 +304,19 @@ class StepTimer:
         self._batch_share = Ema(self._average.share)
         self._full_steps = 0.0
         self._has_divided_rows = False
+        self._whole_steps: deque[float] = deque(maxlen=TIMED_STEPS)
+        """Seconds per whole batch, in the recent steps whose micro-batches had all of their rows."""
+        self._divided_steps: deque[float] = deque(maxlen=TIMED_STEPS)
+
+    @property
+    def whole_step_seconds(self) -> float:
+        """The duration of a step on the script's batch, or 0 until two are timed, since one may still compile."""
+        return median_low(self._whole_steps) if len(self._whole_steps) > 1 else 0.0
+
+    @property
+    def divided_step_seconds(self) -> float:
+        """The duration of a step on a small share of the rows, or 0 until TIMED_STEPS of them are timed."""
+        return median_low(self._divided_steps) if len(self._divided_steps) == TIMED_STEPS else 0.0
 
     @property
     def times(self) -> StepTimes:
@@ -332,6 +352,10 @@ class StepTimer:
         self._steps += 1
         self._full_steps += batch_share
         self._has_divided_rows |= divides_rows
+        if self._steps > 1 and not divides_rows:
+            self._whole_steps.append(inner / batch_share)
+        elif self._steps > 1 and batch_share <= SMALL_BATCH_SHARE:
+            self._divided_steps.append(inner)
         self._update_mean(inner)
         if self._steps > 2:  # there is an average to compare with
             inner = min(inner, OUTLIER * self.step_seconds)
@@ -347,8 +371,9 @@ class StepTimer:
             self._first_step_seconds = total
             return
         self._longest_step_seconds = max(self._longest_step_seconds, step_seconds)
-        if self._has_divided_rows:  # half of the rows can take nearly all of the time, so the whole batch's is unknown
-            self._mean_step_seconds = 0.0
+        if self._has_divided_rows:  # half of the rows can take nearly all of the time, so only whole steps count
+            whole_seconds = self.whole_step_seconds
+            self._mean_step_seconds = whole_seconds + self._evaluation_seconds / self._steps if whole_seconds else 0.0
         elif self._steps > 2:
             recurring = total - self._first_step_seconds - self._longest_step_seconds
             # The whole batch would take longer than this learner's share of it, but evaluations would not.

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from ...common.data.corpus import DataReport, Lease
 from ...common.data.job import Job, round_up, table_size
-from ...common.data.plan import JobShare, JobState, SharedJob
+from ...common.data.plan import Finding, JobShare, JobState, SharedJob
 from ...common.data.ranges import joined, size_of
 from ...common.net.messages import SyncerHeartbeat, Who
 from .batch_size import BatchSizer
@@ -47,6 +47,8 @@ class ScheduleSnapshot(NamedTuple):
     lease: Lease | None = None
     learners: int = 0
     """The number of learners that have a share of the job."""
+    is_first: bool = False
+    """Whether this learner is the first of them."""
 
     @classmethod
     def of(cls, heartbeat: SyncerHeartbeat, who: Who) -> ScheduleSnapshot:
@@ -57,13 +59,13 @@ class ScheduleSnapshot(NamedTuple):
         if own is None:
             return cls(job, state)
         share = own.share if job else None
-        learners = sum(assignment.share is not None for assignment in assignments)
+        sharing = [assignment for assignment in assignments if assignment.share is not None]
         if share is not None:
             # refine() multiplies this learner's steps by `speedup`, and never goes back. After two slow steps of
             # compiling, `speedup` may be 50, and a few ordinary steps would then end the learning rate schedule. The
             # cap does not harm a learner that really is slow, because heartbeats update its progress during its steps.
-            share = share.replace(speedup=min(share.speedup, learners))
-        return cls(job, state, share, own.lease, learners)
+            share = share.replace(speedup=min(share.speedup, len(sharing)))
+        return cls(job, state, share, own.lease, len(sharing), sharing[:1] == [own])
 
 
 class LearnerProgress:
@@ -79,6 +81,7 @@ class LearnerProgress:
         shard_queues: The same for shards or a stream: one queue for each loader worker of this rank, or just one.
         report: What this learner has read, for its heartbeats; None as long as the script chooses its own rows.
         is_miscounted: Whether the loader has drawn far more or fewer rows than the job's `batch_size` implies.
+        finding: Why the script needs whole batches, for the heartbeats; None unless that has been found.
     """
 
     def __init__(self) -> None:
@@ -90,6 +93,7 @@ class LearnerProgress:
         self.shard_queues: Sequence[RowQueue] = ()
         self.report: DataReport | None = None
         self.is_miscounted = False
+        self.finding: Finding | None = None
         self._full_steps = 0.0
         """The steps so far, each weighted by its fraction of the script's batch."""
         self._step_rows: int | None = None

@@ -26,7 +26,7 @@ from msgspec import field
 from ...common.config import HEARTBEAT_SECONDS
 from ...common.data.corpus import MAX_READERS, Corpus, DataReport, LearnerAssignment, Lease, ReadCounts
 from ...common.data.job import table_size
-from ...common.data.plan import JobShare, SharedJob
+from ...common.data.plan import JobShare, RowLimit, SharedJob
 from ...common.data.ranges import Range
 from ...common.net.messages import Who
 from ...common.schema import MAX_COUNT, Record
@@ -155,6 +155,7 @@ class WorkScheduler:
         everyone = list(members.by_name.values())
         self._workers = {member.who: self._workers.get(member.who) or _Worker(advanced_at=now) for member in everyone}
         self._count_work(everyone, now)
+        self._apply_findings(everyone)
 
         has_quorum = len(members.staying()) >= quorum
         self.spared = self._whom_to_spare(everyone, now)
@@ -269,6 +270,15 @@ class WorkScheduler:
             progress.credit(work)
 
     # --- assigning ---------------------------------------------------------------------------------------------------
+    def _apply_findings(self, everyone: list[Member]) -> None:
+        """Stop dividing rows for good if a learner has found that smaller batches change its script."""
+        if self.progress is None or self.progress.job.row_limit.fraction == 1:
+            return
+        findings = (member.heartbeat.finding for member in everyone if member.heartbeat)
+        if (finding := next(filter(None, findings), None)) is not None:
+            self.progress.job = self.progress.job.replace(row_limit=RowLimit(reason=finding))
+            self.refills += 1
+
     def _whom_to_spare(self, everyone: list[Member], now: float) -> set[str]:
         """Return the unserved learners of a shared job, whose rows would be lost, if others are working on it."""
         able = [member for member in everyone if member.wants_rows and self.has_job_data(member)]

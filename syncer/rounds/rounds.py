@@ -323,7 +323,7 @@ class Rounds:
         if self.clock.t >= self.settings.steps:
             self._end(now)
         elif is_out_of_data(self.members, self.settings.quorum, now, is_restarted=self.term > 1):
-            self._end(now, "all learners ran out of data")
+            self._end(now, "all scripts stopped early, or reached the end of their data")
 
         for call in self.open.accepting():
             decisions += self._settle(call, now)

@@ -152,7 +152,7 @@ def _why_blocked(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> str:
             message = _below_quorum(run, present)
         case "data":
             patience = PATIENCE_SECONDS
-            message = "all learners are out of data; the run ends unless another one joins"
+            message = "all learners have stopped early or are out of data; the run ends unless another one joins"
         case "deltas":
             able = [learner for learner in present if learner.can_answer]
             patience = PATIENCE_SECONDS + PATIENCE_ROUNDS * _usual_round_seconds(run, able)

@@ -1,8 +1,11 @@
-"""Tells the user how the learners divide their shards or stream, and when it has ended. No I/O."""
+"""Tells the user how the learners divide their data, and when a stream has ended. No I/O."""
 
 from __future__ import annotations
 
+from typing import get_args
+
 from ...common.data.corpus import ReadCounts
+from ...common.data.plan import LIMIT_REASONS, Finding
 from ..data.allocator import Allocator
 from ..rounds.rounds import Rounds
 from .advice import NOTABLE_SHARE
@@ -10,6 +13,10 @@ from .advice import NOTABLE_SHARE
 _REPEATED = (
     "the data has ended before the run, so the learners train on some rows again; unless you intend several passes, "
     "use more data or fewer steps"
+)
+_WHOLE_BATCHES = (
+    "the run has stopped dividing rows, because {}; learners now train on whole micro-batches, and take fewer steps if "
+    "there are too few of those"
 )
 
 
@@ -28,6 +35,8 @@ class DataNotices:
         has_planned_passes = rounds.shared is not None and rounds.shared.job.has_epochs and rounds.shared.job.epochs > 1
         if counts.repeated_rows > NOTABLE_SHARE * counts.rows and not has_planned_passes:
             found["data_repeated"] = _REPEATED
+        if rounds.shared is not None and (reason := rounds.shared.job.row_limit.reason) in get_args(Finding):
+            found["whole_batches"] = _WHOLE_BATCHES.format(LIMIT_REASONS[reason])
         due = [(kind, message) for kind, message in found.items() if message != self._announced.get(kind)]
         self._announced |= found
         return due
