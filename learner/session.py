@@ -516,7 +516,7 @@ class Session:
         self._throttle.wait()
         try:
             self._guard.check_thread("step()")
-            step = self._recorder.begin_call(tokens, loss)
+            step = self._recorder.begin_call(tokens, loss, is_enlarged=self._feed.is_step_enlarged)
         except DilocoError as error:
             raise self._lockstep.share_error(error) from None
         self._feed.tally_rows(batch)
@@ -908,13 +908,13 @@ class Session:
             error: The exception that ended training, if any. It determines whether the run reports this learner as
                 stopped, diverged or failed.
         """
-        sizer = self._link.mailbox.work.sizer
-        is_script_error = isinstance(error, Exception) and not (isinstance(error, DilocoError) or self._guard.is_closed)
-        if is_script_error and isinstance(error, torch.OutOfMemoryError):
-            if sizer.divides_rows and self._feed.check is not None and self._feed.check.whole_batches_due():
+        rows = self._link.mailbox.work.sizer.untried_rows
+        is_script_error = isinstance(error, Exception) and not isinstance(error, DilocoError)
+        if is_script_error and not self._guard.is_closed:
+            if self._feed.is_step_enlarged and isinstance(error, torch.OutOfMemoryError):
                 add_note(error, _WHOLE_BATCH)
-        elif is_script_error and sizer.untried_rows is not None:
-            add_note(error, _SMALLER_BATCH.format(sizer.untried_rows))
+            elif rows is not None and not self._feed.is_step_enlarged:
+                add_note(error, _SMALLER_BATCH.format(rows))
         self._leave(_abort_reason(error))
 
     def __enter__(self) -> Self:

@@ -40,15 +40,24 @@ class StepRecorder:
         self.timer = StepTimer(self._link.now())
         self.publish()
 
-    def begin_call(self, tokens: int, loss: float | Tensor | None) -> Step:
-        """Check and record a call to Session.step(). Raises SettingError if an argument or the model is invalid."""
+    def begin_call(self, tokens: int, loss: float | Tensor | None, *, is_enlarged: bool = False) -> Step:
+        """Check and record a call to Session.step(). Raises SettingError if an argument or the model is invalid.
+
+        A step that `is_enlarged` has more rows than the learner's share, as an exception. The run must not plan with
+        that size, or it would delay the learning rate's decay as if the learners took fewer steps.
+        """
         now = self._link.now()
         earlier_tokens = self._counters.now.tokens + self._checks.steps.pending.count
         counted = self._checks.begin_call(token_count(tokens, earlier_tokens), now)
         is_finite = self.losses.take(loss)
         sizer = self._link.mailbox.work.sizer
-        stepped = counted is not None
-        self.timer.enter(now, stepped=stepped, batch_share=sizer.batch_share, divides_rows=sizer.has_divided_rows)
+        self.timer.enter(
+            now,
+            stepped=counted is not None,
+            batch_share=sizer.batch_share,
+            usual_share=sizer.assigned_share if is_enlarged else None,
+            divides_rows=sizer.has_divided_rows,
+        )
         return Step(counted, is_finite)
 
     def end_call(self) -> None:

@@ -78,6 +78,12 @@ class BatchCheck:
         return max(0, wanted - self._whole_steps) * batches_per_step
 
     @property
+    def is_step_enlarged(self) -> bool:
+        """Whether the current step has a whole batch only for the sake of this check."""
+        sizer = self._work.sizer
+        return sizer.divides_rows and not sizer.has_divided_rows and self.whole_batches_due() > 0
+
+    @property
     def needs_whole_batches(self) -> bool:
         """Whether the script skips smaller batches, or may do so, and has yet to show that it steps on a whole one."""
         return self._work.finding == "skipped_batches" or self._is_skipping

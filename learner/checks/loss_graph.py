@@ -33,12 +33,15 @@ def cross_entropies(outputs: Tensor | Sequence[Tensor]) -> list[CrossEntropy]:
     """Return the cross entropies from which `outputs` were computed. Waits for their device."""
     nodes = list(_nodes([outputs] if isinstance(outputs, Tensor) else outputs))
     losses = [node for node in nodes if node.name().startswith("NllLoss")]
-    found = [CrossEntropy(*_input_shape(node)[:2], _hash_targets(node), _is_weighted_mean(node)) for node in losses]
+    found = []
+    for node in losses:
+        rows, classes, *_ = _input_shape(node)
+        found.append(CrossEntropy(rows, classes, _hash_targets(node), _is_weighted_mean(node)))
     inputs_of_losses = {node.next_functions[0][0] for node in losses}
     for node in nodes:
         is_handwritten = node.name().startswith(("LogSoftmax", "Logsumexp")) and node not in inputs_of_losses
         if is_handwritten and len(shape := _input_shape(node)) == 2:
-            found.append(CrossEntropy(*shape))
+            found.append(CrossEntropy(rows=shape[0], classes=shape[1]))
     return found
 
 
@@ -71,8 +74,9 @@ class BackwardWatch:
                 observe(tensors)
             self._original(tensors, *args, **kwargs)
 
-        # A compiled training step would otherwise trace this function. Importing the compiler takes seconds.
-        wrapper: Any = torch.compiler.disable(backward) if "torch._dynamo" in sys.modules else backward
+        wrapper: Any = backward
+        if "torch._dynamo" in sys.modules:  # a compiled step would trace this function; importing that takes seconds
+            wrapper = torch.compiler.disable(backward)  # type: ignore[no-untyped-call]
         wrapper.watch = self
         with _patching:
             self._original = torch.autograd.backward

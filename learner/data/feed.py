@@ -167,6 +167,11 @@ class Feed:
         tally.add(hashes[hashes <= np.uint64(tally.limit)].tolist())
 
     @property
+    def is_step_enlarged(self) -> bool:
+        """Whether the current step has the script's whole batch only for the check of --divide auto."""
+        return self.check is not None and self.check.is_step_enlarged
+
+    @property
     def may_end_epoch(self) -> bool:
         """Whether the script can drop the rest of its loader's batches now, which returns their rows to the lease."""
         return self._shared_batches is None or self._shared_batches.is_between_blocks

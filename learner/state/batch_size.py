@@ -180,6 +180,11 @@ class BatchSizer:
         divides_rows = self._share is not None and self._share.divides_rows
         return of_micro_batches * (self.row_limit.fraction if divides_rows else 1.0)
 
+    @property
+    def assigned_share(self) -> float:
+        """The fraction of the script's batch that the run has assigned, or the nearest that this learner can take."""
+        return max(self._share.batch_fraction, self.min_batch_share) if self._share else 1.0
+
     def end_step(self) -> None:
         """Begin the next step."""
         self._is_step_sized = False

@@ -332,13 +332,22 @@ class StepTimer:
             self._full_steps / self._steps if self._steps else 1.0,
         )
 
-    def enter(self, now: float, *, stepped: bool = True, batch_share: float = 1.0, divides_rows: bool = False) -> None:
+    def enter(
+        self,
+        now: float,
+        *,
+        stepped: bool = True,
+        batch_share: float = 1.0,
+        usual_share: float | None = None,
+        divides_rows: bool = False,
+    ) -> None:
         """Mark the start of a session call.
 
         Args:
             now: The time in seconds.
             stepped: Whether the call completes a step.
             batch_share: The part of the script's batch in that step.
+            usual_share: The part to report for planning, if that of this step was an exception.
             divides_rows: Whether its micro-batches were smaller than the script's.
         """
         inner = max(0.0, now - self._left_at)
@@ -361,7 +370,7 @@ class StepTimer:
             inner = min(inner, OUTLIER * self.step_seconds)
         if self._steps > 1:  # the first step may compile the model
             self.step_seconds = self._average.take(inner)
-            self._batch_share.take(batch_share)
+            self._batch_share.take(usual_share or batch_share)
         self.last_step_at = now
 
     def _update_mean(self, step_seconds: float) -> None:

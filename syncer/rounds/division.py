@@ -274,10 +274,11 @@ class WorkScheduler:
         """Stop dividing rows for good if a learner has found that smaller batches change its script."""
         if self.progress is None or self.progress.job.row_limit.fraction == 1:
             return
-        findings = (member.heartbeat.finding for member in everyone if member.heartbeat)
-        if (finding := next(filter(None, findings), None)) is not None:
-            self.progress.job = self.progress.job.replace(row_limit=RowLimit(reason=finding))
-            self.refills += 1
+        for member in everyone:
+            if member.heartbeat is not None and member.heartbeat.finding is not None:
+                self.progress.job = self.progress.job.replace(row_limit=RowLimit(reason=member.heartbeat.finding))
+                self.refills += 1
+                return
 
     def _whom_to_spare(self, everyone: list[Member], now: float) -> set[str]:
         """Return the unserved learners of a shared job, whose rows would be lost, if others are working on it."""

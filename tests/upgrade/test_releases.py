@@ -146,7 +146,7 @@ def test_a_run_of_the_removed_trainer_can_only_be_exported(
     assert run_command(["export", "it", "--to", "it.safetensors"]) == 0
 
 
-@pytest.mark.parametrize(("compensation", "divide"), [("auto", "batch"), ("passes", "steps"), ("off", "steps")])
+@pytest.mark.parametrize(("compensation", "divide"), [("auto", "auto"), ("passes", "steps"), ("off", "steps")])
 def test_a_run_that_kept_its_batches_whole_still_does(compensation: str, divide: str, tmp_path: Path) -> None:
     folder = unpack_run(RELEASES / "0.8.0", "paused", tmp_path)
     content = json.loads((folder.path / "settings.json").read_text())

@@ -8,7 +8,7 @@ import tracemalloc
 from collections.abc import Sequence
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import msgpack
 import numpy as np
@@ -32,7 +32,7 @@ from decoupled_diloco.common.data.corpus import (
     ReadCounts,
 )
 from decoupled_diloco.common.data.job import Job
-from decoupled_diloco.common.data.plan import LIMIT_REASONS, JobShare, JobState, RowLimit, SharedJob
+from decoupled_diloco.common.data.plan import LIMIT_REASONS, Finding, JobShare, JobState, RowLimit, SharedJob
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.hardware import ALL_CORES, Hardware
 from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, pack, split
@@ -143,6 +143,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "leaving": st.booleans(),
     "initial_learners": COUNTS,
     "row_limit": ROW_LIMITS,
+    "finding": st.none() | st.sampled_from(get_args(Finding)),
     "job": st.none()
     | st.builds(
         SharedJob,

@@ -233,7 +233,7 @@ def test_missing_steps_get_a_warning_if_they_are_likely_to_matter(
         script.finish(learners)
     messages = [event["message"] for event in events("fewer_steps")]
     assert bool(messages) == (risk is not None)
-    assert all(str(risk) in message and "accumulation" in message for message in messages)
+    assert all(str(risk) in message and "omit that option" in message for message in messages)
 
 
 @pytest.mark.parametrize(("fails_at", "names_option"), [(0, True), (20, False)])
