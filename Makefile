@@ -236,7 +236,8 @@ test-wheel: setup
 	$(BIN)/python -m build --quiet --outdir "$$scratch/dist"; \
 	$(BIN)/python -m venv "$$scratch/venv"; \
 	"$$scratch"/venv/bin/$(INSTALL) "$$scratch"/dist/*.whl; \
-	cd "$$scratch"; venv/bin/diloco plan --params 1B --step-seconds 2; venv/bin/diloco up --steps 48
+	cd "$$scratch"; venv/bin/diloco docs troubleshooting >/dev/null; \
+	venv/bin/diloco plan --params 1B --step-seconds 2; venv/bin/diloco up --steps 48
 
 # torch is only capped, and the packages whose versions it dictates stay unpinned: the right build depends on the machine.
 # This target does not depend on `setup`, which fails while the pins conflict with pyproject.toml.

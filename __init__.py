@@ -2,6 +2,8 @@
 
 Start with `join_epochs` for a loop over epochs, `join` for any other loop, or `attach` for a Hugging Face or Lightning
 Trainer. Names that need torch are imported on first use, so that the broker never loads it.
+
+To read a page that a docstring cites, pass its path to `diloco docs`.
 """
 
 from __future__ import annotations

@@ -44,6 +44,7 @@ from ..common.redaction import KeySource, KeyText, is_invitation, redact
 from ..common.run.folder import RunFolder, display_path, find_run
 from ..launcher.config import UpConfig
 from ..launcher.script_options import ScriptOptions
+from .docs import docs
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
 from .invitations import INVITATION_ARGUMENT, JoinCommand, invite, read_invitation
 from .keys_command import keys
@@ -71,7 +72,7 @@ _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=fi
     cls=EnvironmentGroup,
     invoke_without_command=True,
     context_settings={"max_content_width": 110},
-    commands=[invite, keys, plan],
+    commands=[docs, invite, keys, plan],
 )
 @click.version_option(package_name="decoupled-diloco")
 @click.option("--parent", type=int, hidden=True)

@@ -20,6 +20,7 @@ COMMANDS = {
     "Use the model": "export sample",
     "Deploy the services separately": "broker syncer evaluator keys",
     "Plan a run": "plan",
+    "Get help": "docs",
 }
 COMMON_OPTIONS = {
     "up": "--run --learners --steps --epochs --max-time --device --data --resume",

@@ -85,4 +85,5 @@ def test_an_image_is_made_of_the_package_alone() -> None:
     packages = tomli.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["packages"]
     parts = {package.split(".")[1] for package in packages if "." in package}
     assert allowed >= parts | {"LICENSE", "README.md", "pyproject.toml", "constraints.txt", "py.typed", "__init__.py"}
-    assert allowed & {"tests", "docs", "keys", "runs", ".git", ".venv"} == set()
+    assert "docs" in allowed  # for `diloco docs`
+    assert allowed & {"tests", "keys", "runs", ".git", ".venv"} == set()
