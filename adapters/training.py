@@ -61,7 +61,7 @@ def unsupported(library: str, problem: str) -> SettingError:
     return SettingError(
         f"this Trainer cannot join a run with {library} {import_module(library).__version__}, because {problem}, so "
         f"it could save the wrong weights; upgrade decoupled-diloco, or install a version of {library} that "
-        "docs/train/trainers.md lists as tested"
+        "`diloco docs trainers` lists as tested"
     )
 
 

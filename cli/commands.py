@@ -680,7 +680,7 @@ def run_command(arguments: list[str] | None = None, program: click.Group = group
     except (KeyboardInterrupt, click.Abort):
         return stop_exit_code()
     except ModuleNotFoundError as error:  # a broker's installation has only some of the dependencies
-        message = f"this command needs a library that is not installed ({error}); see docs/train/first-run.md"
+        message = f"this command needs a library that is not installed ({error}); see `diloco docs first-run`"
         code = 2
     except Exception as error:
         reason = limit_of(error)

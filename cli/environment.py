@@ -44,7 +44,7 @@ _WITH_TRAINER = {
     "save_state": "the built-in learner keeps no state, and a Trainer keeps its own checkpoints",
 }
 _REMOVED = {name: f"{remedy} (see {FINE_TUNING_PAGE})" for name, remedy in _WITH_TRAINER.items()} | {
-    "compensation": "to keep every batch whole, pass --divide steps (see docs/train/run-length.md)"
+    "compensation": "to keep every batch whole, pass --divide steps (see `diloco docs run-length`)"
 }
 """The options that the training commands had in version 0.8.0, and what to do instead."""
 

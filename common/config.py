@@ -140,7 +140,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
 """Overrides of the defaults, for Decoupled DiLoCo (arXiv 2604.21428), Streaming DiLoCo (arXiv 2501.18512) and DiLoCo
 (arXiv 2311.08105). The first paper gives no values for the outer optimizer, so they are DiLoCo's.
 docs/method/departures.md lists the remaining differences."""
-FINE_TUNING_PAGE = "docs/train/fine-tuning.md"
+FINE_TUNING_PAGE = "`diloco docs fine-tuning`"
 ENV_PREFIX = "DILOCO_"
 RESTART_VARIABLE = "DECOUPLED_DILOCO_RESTARTED"
 """Set by `diloco up` for a copy of the command that continues a run, and may find its own earlier files."""
@@ -577,7 +577,7 @@ class SyncerConfig(Settings):
     """Memory budget of the syncer in GB. State that does not fit spills to temporary files in the run's folder. 0 =
     three quarters of the machine's or container's memory."""
     tape: Path | None = None
-    """Folder in which to record an event tape, for debugging (docs/method/lab.md). By default, no tape is recorded."""
+    """Folder in which to record an event tape, for debugging (`diloco docs lab`). By default, no tape is recorded."""
     stop_redis: bool = False
     """Tell Redis to save and shut down once the run has finished and is saved."""
     keep_serving: bool = False
@@ -625,7 +625,7 @@ class LearnerConfig(Settings):
     key: KeySource | None = None
     """Key file from `diloco keys new`, or its text, if the broker requires keys. It also determines the run's name."""
     tape: Path | None = None
-    """Folder in which to record this learner's event tape (docs/method/lab.md). By default, none is recorded."""
+    """Folder in which to record this learner's event tape (`diloco docs lab`). By default, none is recorded."""
     share_model: bool = True
     """Whether the learner may upload its weights as the run's initial model."""
 
@@ -656,6 +656,6 @@ def storage_location(given: str) -> str:
     if scheme not in ("s3", "gs", "az") or not re.fullmatch(r"[\w.-]+(/[^@?#]*)?", rest):
         raise SettingError(
             "--storage must be a folder, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX; "
-            "set credentials and the endpoint in environment variables (docs/operate/recovery.md)"
+            "set credentials and the endpoint in environment variables (see `diloco docs recovery`)"
         )
     return given.rstrip("/")

@@ -15,7 +15,7 @@ FINISHED_CHECKPOINT = (
 )
 LOST_STORAGE_ADVICE = (
     "leave the learners running without a syncer until they save the global model, and start a new run with that file "
-    "as --init (see 'Lost storage' in docs/operate/recovery.md)"
+    "as --init (see `diloco docs recovery#lost-storage`)"
 )
 
 

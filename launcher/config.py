@@ -93,7 +93,7 @@ class UpConfig(ScriptOptions):
     dashboard_port: int = setting(0, at_least=0, at_most=65_535)
     """TCP port of the dashboard. 0 = 8550, or the next free port."""
     tape: bool = False
-    """Record a tape of every decision and step boundary in the run's folder, for debugging (docs/method/lab.md)."""
+    """Record a tape of every decision and step boundary in the run's folder, for debugging (`diloco docs lab`)."""
     metrics_address: str = ""
     """Serve the run's metrics for Prometheus at http://ADDRESS/metrics, without authentication. ADDRESS is PORT (on
     127.0.0.1) or HOST:PORT, such as 0.0.0.0:9551."""

@@ -75,7 +75,7 @@ class RemoteAccess:
         if tunnel.is_public is False:
             if config.advertise:
                 raise SettingError(f"{config.via} cannot relay for other machines; {_GATEWAY_PORTS}")
-            reason = "its sshd has GatewayPorts off; see docs/operate/networking.md"
+            reason = "its sshd has GatewayPorts off; see `diloco docs networking`"
             self.description += [
                 ("tunnel", f"open to {config.via}; run the join command on that machine"),
                 ("", f"(only that machine can join, because {reason})"),

@@ -54,7 +54,7 @@ UNFINISHED = Outcome(
 STOPPED_EARLY = Outcome(DilocoError.exit_code, "a callback stopped the Trainer before the run finished")
 HOW_A_LOOP_JOINS = (
     "a training loop must join the run: replace `for epoch in range(N):` by `with decoupled_diloco.join_epochs(model, "
-    "optimizer, loader, scheduler, epochs=N) as loop:` and `for epoch in loop:` (see docs/train/training-loop.md)"
+    "optimizer, loader, scheduler, epochs=N) as loop:` and `for epoch in loop:` (see `diloco docs training-loop`)"
 )
 HOW_TO_JOIN = (
     f"{HOW_A_LOOP_JOINS}, and name no address. A Hugging Face or Lightning Trainer needs "

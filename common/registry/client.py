@@ -227,7 +227,7 @@ def _check_rights(connection: Any, url: str, keys: RedisKeys) -> None:
     if forbidden:
         raise SettingError(
             f"the user of {redact_url(url)} lacks permissions that a run needs: {', '.join(forbidden)} "
-            f"({next(iter(forbidden.values()))}); grant it those that docs/reference/redis.md lists"
+            f"({next(iter(forbidden.values()))}); grant it those that `diloco docs redis` lists"
         )
 
 

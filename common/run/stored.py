@@ -67,5 +67,5 @@ def require_format(found: int, source: str) -> None:
         remedy = "use the version that wrote it to finish the run, or to export its model for a new run"
     raise SettingError(
         f"{source} has format {found}, but this version of the package reads formats {OLDEST_FORMAT} to {FORMAT}; "
-        f"{remedy} (see docs/operate/upgrade.md)"
+        f"{remedy} (see `diloco docs upgrade`)"
     )

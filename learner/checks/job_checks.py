@@ -24,7 +24,7 @@ _NOT_SCALED = (
     "the learning rate does not follow the run. Each learner takes only part of the script's steps, so a schedule that "
     "counts its own steps or epochs is cut off before it has decayed, and the model can be worse than one machine's. "
     "Call session.learning_rate() for every step. If the rate is constant, keep the script's steps with --steps {}, or "
-    "train for more epochs (see docs/train/run-length.md#divide-the-steps)"
+    "train for more epochs (see `diloco docs run-length#divide-the-steps`)"
 )
 _FEWER_STEPS = (
     "each of {learners} learners takes only about {steps} of the script's {script_steps} steps, because {why}"

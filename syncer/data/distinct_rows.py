@@ -41,7 +41,7 @@ _REMEDIES: dict[LoaderKind, str] = {
     ),
     "undivided": (
         "the run cannot divide this loader, so read the data through decoupled_diloco.Shards in a plain DataLoader "
-        "(see docs/train/pretraining.md). Do not wrap it, as with tqdm, and leave share_rows on. In Lightning, use "
+        "(see `diloco docs pretraining`). Do not wrap it, as with tqdm, and leave share_rows on. In Lightning, use "
         "one loader without limit_train_batches or reloads"
     ),
     "own": (

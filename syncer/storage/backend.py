@@ -296,7 +296,7 @@ class ObjectStorage(Storage):
             with self._translated():
                 self._reader = self._client(timeout=86400.0, read_timeout=timeout_seconds)
         except OSError as error:
-            raise SettingError(f"cannot open --storage {error}; see docs/operate/recovery.md") from None
+            raise SettingError(f"cannot open --storage {error}; see `diloco docs recovery`") from None
 
     def __str__(self) -> str:
         return self._url

@@ -192,7 +192,7 @@ class Log:
     def damaged(self, number: int, problem: str) -> LogDamaged:
         return LogDamaged(
             f"entry {entry_key(number)} in {self.storage} {problem}; the checkpoints and other entries are untouched. "
-            "Restore the entry from a copy, or see 'A damaged log' in docs/operate/recovery.md"
+            "Restore the entry from a copy, or see `diloco docs recovery#a-damaged-log`"
         )
 
     def _check_history(self, last: Entry) -> None:

@@ -248,7 +248,7 @@ def test_a_right_that_a_user_lacks_is_named_before_anything_starts(
     admin: Any = redis.Redis(port=guarded.port, password=SECRET)
     rights = ["+@read", "+@write", "+@transaction", "+ping", "+select"]
     admin.execute_command("ACL", "SETUSER", "poor", "reset", "on", *rights, "~dd:*", *left_out.split(), ">p")
-    with raises_with(SettingError, "poor", named, "docs/reference/redis.md"):
+    with raises_with(SettingError, "poor", named, "diloco docs redis"):
         check_redis(f"redis://poor:p@127.0.0.1:{guarded.port}/0", "run")
     admin.execute_command("ACL", "SETUSER", "poor", "reset", "on", *rights, "~dd:run:*", ">p")
     check_redis(f"redis://poor:p@127.0.0.1:{guarded.port}/0", "run")

@@ -27,4 +27,4 @@ def test_a_command_that_needs_torch_points_to_the_installation_guide() -> None:
         "from decoupled_diloco.cli.commands import run_command",
         "assert run_command(['learner', '--broker', 'tcp://127.0.0.1:1']) == 2",
     )
-    assert_mentions(output, "torch", "docs/train/first-run.md")
+    assert_mentions(output, "torch", "diloco docs first-run")

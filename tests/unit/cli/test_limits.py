@@ -61,7 +61,7 @@ def test_an_option_of_the_removed_trainer_points_to_the_tutorial(
 ) -> None:
     option = "--" + arguments.rpartition("--")[2].replace("=", " ").split()[0]
     assert run_command(arguments.split()) == 2
-    assert_mentions(capsys.readouterr().err, option, "removed", "docs/train/fine-tuning.md")
+    assert_mentions(capsys.readouterr().err, option, "removed", "diloco docs fine-tuning")
 
 
 def test_a_variable_of_the_removed_trainer_does_not_start_the_demo(
@@ -70,5 +70,5 @@ def test_a_variable_of_the_removed_trainer_does_not_start_the_demo(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DILOCO_MODEL", "gpt2")
     assert run_command(["up", "--steps", "1"]) == 2
-    assert_mentions(capsys.readouterr().err, "DILOCO_MODEL", "trl sft", "docs/train/fine-tuning.md")
+    assert_mentions(capsys.readouterr().err, "DILOCO_MODEL", "trl sft", "diloco docs fine-tuning")
     assert not list(tmp_path.iterdir())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 import shutil
@@ -11,9 +12,10 @@ import zipfile
 from importlib.metadata import distributions
 from pathlib import Path
 
+import click
 import pytest
 import tomli
-from decoupled_diloco.cli.commands import run_command
+from decoupled_diloco.cli.commands import group, run_command
 from decoupled_diloco.cli.docs import _sections
 from facts import assert_mentions
 from packaging.version import Version
@@ -67,6 +69,25 @@ def test_every_page_and_section_that_the_code_cites_opens_from_the_wheel(install
     done = subprocess.run(command, cwd=installed.parent, capture_output=True, encoding="utf-8", check=False)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout.splitlines()[-1]) == [], done.stderr
+
+
+def strings_of(path: Path) -> list[str]:
+    """Return the string literals of a source file, except for its docstrings."""
+    nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    return [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+
+
+def help_of(command: click.Command) -> list[str]:
+    """Return the help texts of a command, its options and its subcommands."""
+    options = [option.help or "" for option in command.params if isinstance(option, click.Option)]
+    subcommands = command.commands.values() if isinstance(command, click.Group) else ()
+    return [command.help or "", *options, *(text for subcommand in subcommands for text in help_of(subcommand))]
+
+
+def test_messages_and_help_cite_a_page_by_the_command_that_opens_it() -> None:
+    texts = [*help_of(group), *(text for path in SOURCES for text in strings_of(path))]
+    assert [text for text in texts if PATH.search(text)] == [], "write `diloco docs PAGE#SECTION` instead of a path"
 
 
 def test_no_two_pages_have_the_same_name() -> None:
