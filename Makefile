@@ -230,12 +230,14 @@ test-fuzz: setup
 
 # By default, `build` creates the sdist and then builds the wheel from it. A stale egg-info would add files to both.
 # Build the sdist and a wheel, install the wheel into an empty environment, and train with it.
+# DIST=FOLDER keeps both files, so that a release publishes the ones that were tested.
 test-wheel: setup
 	rm -rf *.egg-info
 	set -e; unset PYTHONPATH; scratch=$$(mktemp -d); trap 'rm -rf "$$scratch"' EXIT; \
-	$(BIN)/python -m build --quiet --outdir "$$scratch/dist"; \
+	dist="$(or $(DIST),$$scratch/dist)"; \
+	$(BIN)/python -m build --quiet --outdir "$$dist"; \
 	$(BIN)/python -m venv "$$scratch/venv"; \
-	"$$scratch"/venv/bin/$(INSTALL) "$$scratch"/dist/*.whl; \
+	"$$scratch"/venv/bin/$(INSTALL) "$$dist"/*.whl; \
 	cd "$$scratch"; venv/bin/diloco docs troubleshooting >/dev/null; \
 	venv/bin/diloco plan --params 1B --step-seconds 2; venv/bin/diloco up --steps 48
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from pathlib import Path
@@ -209,6 +210,18 @@ def test_the_sections_of_the_help_name_existing_commands_and_options() -> None:
 
 def test_links_lead_somewhere() -> None:
     assert stale(broken_links) == []
+
+
+def test_every_link_of_the_description_on_pypi_leads_to_a_tagged_file() -> None:
+    repository = "https://example.org/owner/name"
+    command = [str(ROOT / "scripts" / "absolute_links.sh"), repository, "v1.2.3"]
+    description = subprocess.run(command, capture_output=True, encoding="utf-8", check=True).stdout
+    assert [link for link in re.findall(r"\]\((.*?)\)", description) if not link.startswith("https://")] == []
+    links = re.findall(rf"\]\({repository}/(\w+)/v1\.2\.3/([^)#]*)", description)
+    assert links
+    for view, path in links:
+        assert (ROOT / path).is_file(), path
+        assert view == ("raw" if path.endswith((".png", ".svg")) else "blob"), path
 
 
 def test_commands_that_are_named_exist() -> None:
