@@ -526,8 +526,8 @@ class Session:
         self._evaluated = None
         with self._leaving_if_out_of_memory():
             self._boundaries.handle(pending)
-        if step.tokens is not None and self._feed.check is not None:
-            self._feed.check.end_step()
+        if step.tokens is not None:
+            self._feed.end_step()
         self._job_check.check(self._link.mailbox.work, self._recorder.timer, self.local_steps)
         self._recorder.end_call()
 

@@ -158,6 +158,13 @@ class Feed:
         if self._row_divider is not None:
             self._row_divider.note_unstepped(batches)
 
+    def end_step(self) -> None:
+        """Record an optimizer step, once the learner has the share for its next one."""
+        if self.check is not None:
+            self.check.end_step()
+        if self.work.finding and self.work.sizer.may_divide_rows:
+            self._link.wake()  # its heartbeat is due
+
     def tally_rows(self, batch: object) -> None:
         """Add the rows of a step to the count of distinct ones. `batch` is what the script has passed, or None."""
         if batch is not None and self._link.me.shares_data and not self._sees_batches:

@@ -19,6 +19,7 @@ from deployment import deployed
 from facts import raises_with
 from lockstep import STEPS, Lockstep
 from manual_syncer import ManualSyncer
+from safetensors.torch import load_file
 from transport import running_broker
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
@@ -246,13 +247,26 @@ def test_samples_are_counted_if_the_inputs_are_not_tokens(broker: str, syncer: M
     assert (joined.session.local_steps, joined.session.adapter.tokens) == (4, 2 * len(rows))
 
 
-def test_evaluations_are_of_the_global_weights(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
+def test_evaluations_are_of_the_local_weights_while_nothing_is_merged(
+    broker: str, syncer: ManualSyncer, tmp_path: Path
+) -> None:
     seen = Seen()
     adapted = trainer(tmp_path, DilocoCallback(broker), seen, StopAfter(3), eval_strategy="steps", eval_steps=1)
     adapted.train()
-    assert seen.evaluated == [seen.trained[0]] * 3, "nothing was merged"
-    assert len(set(seen.trained)) == 3
-    assert adapted.model.transformer.wte.weight[0, 0].item() not in seen.trained, "its own weights are back"
+    assert seen.evaluated == [*seen.trained[1:], adapted.model.transformer.wte.weight[0, 0].item()]
+    assert len(set(seen.evaluated)) == 3
+
+
+def test_a_checkpoint_has_the_weights_of_its_evaluation_or_else_the_global_ones(
+    broker: str, syncer: ManualSyncer, tmp_path: Path
+) -> None:
+    seen = Seen()
+    intervals = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 1}
+    trainer(tmp_path, DilocoCallback(broker), seen, StopAfter(3), **intervals).train()
+    files = sorted(tmp_path.rglob("checkpoint-*/model.safetensors"))
+    saved = [load_file(file)["transformer.wte.weight"][0, 0].item() for file in files]
+    assert saved == [seen.trained[0], seen.evaluated[0], seen.trained[0]], "nothing was merged"
+    assert seen.evaluated[0] != seen.trained[0]
 
 
 def test_padding_is_not_counted(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:

@@ -264,23 +264,33 @@ def test_skipped_batches_are_not_counted(
 
 
 @pytest.mark.parametrize("min_file_bytes", [temporary_copy.MIN_FILE_BYTES, 1], ids=["in memory", "in a file"])
-def test_evaluations_and_checkpoints_are_of_the_global_weights(
-    broker: str, syncer: ManualSyncer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, min_file_bytes: int
+@pytest.mark.parametrize("is_validated", [True, False])
+def test_a_checkpoint_has_the_weights_of_its_validation_or_else_the_global_ones(
+    broker: str,
+    syncer: ManualSyncer,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    min_file_bytes: int,
+    is_validated: bool,
 ) -> None:
     monkeypatch.setattr(temporary_copy, "MIN_FILE_BYTES", min_file_bytes)
     module = Module()
     first = module.net[1].bias[0].item()
-    saves = ModelCheckpoint(tmp_path, filename="saved", every_n_train_steps=2)
+    saves = ModelCheckpoint(
+        tmp_path, filename="saved", every_n_train_steps=None if is_validated else 3, save_on_train_epoch_end=False
+    )
     adapted = trainer(
         tmp_path,
         DilocoCallback(broker),
         saves,
         StopAfter(3),
-        val_check_interval=1,
+        val_check_interval=2,
         limit_val_batches=1,
         enable_checkpointing=True,
     )
     adapted.fit(module, batches(), batches())
-    assert module.validated == [first] * 3, "nothing was merged"
-    assert torch.load(tmp_path / "saved.ckpt")["state_dict"]["net.1.bias"][0].item() == first
+    saved = torch.load(tmp_path / "saved.ckpt")
+    assert first not in module.validated, "nothing was merged, so the local weights were validated"
+    expected = module.validated[-1] if is_validated else first
+    assert saved["state_dict"]["net.1.bias"][0].item() == expected
     assert module.net[1].bias[0].item() != first, "its own weights are back"

@@ -37,9 +37,15 @@ def new_model() -> nn.Module:
 
 class Learner(ScriptedLearner):
     def __init__(
-        self, network: VirtualNetwork, me: Identity, script: Callable[[Learner], object], model: nn.Module
+        self,
+        network: VirtualNetwork,
+        me: Identity,
+        script: Callable[[Learner], object],
+        model: nn.Module,
+        optimizer: Any = None,
     ) -> None:
-        super().__init__(network, me, script, model)
+        super().__init__(network, me, script, model, optimizer)
+        self.optimizer = optimizer
         self.progress: list[int] = []
 
     def train(
@@ -106,6 +112,7 @@ class Run:
         *,
         hardware: Hardware | None = None,
         model: nn.Module | None = None,
+        optimizer: Callable[..., torch.optim.Optimizer] | None = None,
     ) -> Learner:
         layout = self.model.plan.layout
         model = model or new_model()
@@ -119,7 +126,7 @@ class Run:
             data_hash=data_hash,
             hardware=hardware or Hardware(name[:16]),
         )
-        self.learners.append(Learner(self.network, me, script, model))
+        self.learners.append(Learner(self.network, me, script, model, optimizer and optimizer(model.parameters())))
         self.network.at(at, self.learners[-1].link.start)
         return self.learners[-1]
 

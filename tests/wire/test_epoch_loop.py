@@ -80,10 +80,12 @@ def events(tmp_path: Path) -> Iterator[Events]:
 
 
 @pytest.fixture
-def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, events: Events) -> Iterator[SyncerRun]:
+def run(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, events: Events
+) -> Iterator[SyncerRun]:
     shorten_intervals(monkeypatch)
     monkeypatch.setattr(start_gate, "GATHER_SECONDS", 0.0)
-    with syncer_run(tmp_path, open_length=True, fragments=1, overlap=1) as started:
+    with syncer_run(tmp_path, open_length=True, fragments=1, overlap=1, **getattr(request, "param", {})) as started:
         yield started
 
 
@@ -157,7 +159,7 @@ def test_a_late_learner_begins_at_the_runs_epoch_and_rate(run: SyncerRun, events
     alone, _ = train_with(scheduler, None)
     assert numbers == [1, 2]
     expected = alone.rates[-len(script.rates) :]
-    if scheduler == "per epoch":  # an epoch may end a few steps late, because it waits for a merge
+    if scheduler == "per epoch":
         expected = [RATE / 2 if step < script.epoch_ends[0] else RATE / 4 for step in range(len(script.rates))]
     warm_up = [0, *(min(1, step / 20) for step in range(2, len(expected) + 1))]
     assert script.rates == pytest.approx([rate * factor for rate, factor in zip(expected, warm_up, strict=True)])
@@ -176,6 +178,22 @@ def test_a_late_learner_warns_that_a_plateau_scheduler_starts_over(run: SyncerRu
     assert "began at epoch 1" in events("schedule_is_local")[0]["message"]
     assert script.rates[0] == pytest.approx(RATE / 20)
     assert script.rates[-1] == RATE
+
+
+@pytest.mark.parametrize(("rate", "warns"), [("constant", False), ("set by hand", True), ("hidden scheduler", True)])
+def test_a_late_learner_without_a_scheduler_warns_unless_its_rate_is_constant(
+    run: SyncerRun, events: Events, rate: str, warns: bool
+) -> None:
+    leave_in_epoch(run, 1)
+    script = Script()
+    if rate == "hidden scheduler":
+        lr_scheduler.StepLR(script.optimizer, step_size=30)
+    with script.join(run) as loop:
+        for _ in loop:
+            script.train()
+            if rate == "set by hand":
+                script.optimizer.param_groups[0]["lr"] /= 2
+    assert len(events("schedule_is_local")) == warns
 
 
 @pytest.mark.parametrize("copies_first", [True, False])
@@ -235,19 +253,39 @@ def test_epochs_may_count_from_one(run: SyncerRun) -> None:
     assert len(script.rows) == 2 * ROWS
 
 
-def test_the_model_holds_the_global_weights_between_passes_and_the_final_ones_at_the_end(run: SyncerRun) -> None:
+def test_the_model_holds_fresh_global_weights_between_passes_and_the_final_ones_at_the_end(run: SyncerRun) -> None:
     script = Script()
-    local = []
     validated = []
     with script.join(run) as loop:
-        assert loop.session is not None
+        assert (session := loop.session) is not None
         for _ in loop:
-            script.train(lambda: local.append(script.weights))
+            # Slow down until the merges have caught up, however busy the machine is.
+            script.train(lambda: pace(0.05 * max(0, session.adapter.unmerged_steps - 6)))
             validated.append(script.weights)
-            assert not torch.equal(validated[-1], local[-1])
-        assert loop.session.finished
+            with loop.global_weights():
+                assert torch.equal(script.weights, validated[-1])
+        assert session.finished
     assert torch.equal(validated[-1], script.weights)
     assert script.weights.tolist() == global_weights(run)
+
+
+@pytest.mark.parametrize("run", [{"sync_every": 1000}], indirect=True)
+def test_the_model_keeps_its_local_weights_between_passes_if_the_global_ones_are_stale(
+    run: SyncerRun, events: Events
+) -> None:
+    script = Script()
+    local = []
+    with script.join(run) as loop:
+        for epoch in loop:
+            script.train(lambda: local.append(script.weights))
+            if epoch == 1:
+                assert torch.equal(script.weights, local[-1])
+                with loop.global_weights():
+                    assert script.weights.tolist() == global_weights(run) != local[-1].tolist()
+                assert torch.equal(script.weights, local[-1])
+    assert script.epoch_ends == [STEPS, 2 * STEPS, 3 * STEPS]
+    assert script.weights.tolist() == global_weights(run)
+    assert not events("weights_replaced")
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
