@@ -270,6 +270,7 @@ def test_a_checkpoint_has_the_weights_of_its_validation_or_else_the_global_ones(
     syncer: ManualSyncer,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
+    *,
     min_file_bytes: int,
     is_validated: bool,
 ) -> None:

@@ -35,7 +35,7 @@ from torch import Tensor, nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset
 from transformers.trainer_utils import get_last_checkpoint
-from waiting import pace, wait_for
+from waiting import wait_for
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
 both = pytest.mark.parametrize("library", ["huggingface", "lightning"])
@@ -247,24 +247,17 @@ def test_running_out_of_data_finishes_the_run(run: SyncerRun, library: str) -> N
     assert script.holds_final_model(run)
 
 
-def train_without_patience(script: Script) -> None:
-    """Train with an early stopping callback that stops at the second evaluation that it sees."""
+def train_without_patience(script: Script, min_gain: float = 100.0) -> None:
+    """Train with an early stopping callback that stops unless each evaluation lowers the loss by over `min_gain`."""
     if script.library == "huggingface":
-        script.train(transformers.EarlyStoppingCallback(1, 100.0), metric_for_best_model="loss")
+        script.train(transformers.EarlyStoppingCallback(1, min_gain), metric_for_best_model="loss")
     else:
-        script.train(pl.callbacks.EarlyStopping("loss", min_delta=100.0, patience=1))
+        script.train(pl.callbacks.EarlyStopping("loss", min_delta=min_gain, patience=1))
 
 
 @both
 def test_early_stopping_finishes_the_run(run: SyncerRun, library: str) -> None:
-    versions = []
-
-    def await_merge(script: Script) -> None:
-        versions.append(script.session.adapter.versions)
-        if len(versions) > 10 and versions[-1] == versions[10]:
-            pace(1.0)
-
-    script = Script(library, run.address, during_step=await_merge)
+    script = Script(library, run.address)
     train_without_patience(script)
     assert len(script.rates) == 20
     assert script.holds_final_model(run)
@@ -279,7 +272,7 @@ def test_an_outage_does_not_trigger_early_stopping(run: SyncerRun, library: str)
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
-        train_without_patience(Script(library, run.address, during_step=interrupt))
+        train_without_patience(Script(library, run.address, during_step=interrupt), min_gain=0.0)
 
 
 @both

@@ -257,7 +257,8 @@ def test_the_model_holds_fresh_global_weights_between_passes_and_the_final_ones_
     script = Script()
     validated = []
     with script.join(run) as loop:
-        assert (session := loop.session) is not None
+        session = loop.session
+        assert session is not None
         for _ in loop:
             # Slow down until the merges have caught up, however busy the machine is.
             script.train(lambda: pace(0.05 * max(0, session.adapter.unmerged_steps - 6)))
