@@ -11,6 +11,7 @@ from ..common.log import get_logger
 from ..common.process import outcome
 from ..learner.arguments import check_options, names_a_run
 from ..learner.session import join
+from ..learner.terminal import configure_script_log
 
 log = get_logger("learner")
 
@@ -63,6 +64,7 @@ def attach(
         trainer.train()
         ```
     """
+    configure_script_log()
     check_options(join, options)
     adapter = _adapter_for(trainer)
     callback = adapter.callback_of(trainer)

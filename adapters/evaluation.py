@@ -67,12 +67,9 @@ class EvaluationWeights:
             self._session.adapter.warnings.warn("evaluations_are_local", _STALE_AT_SITE)
 
 
-_STALE = (
-    "the global weights lack most of the training since the last evaluation, so the script evaluates this learner's "
-    "local weights, and will whenever that happens again"
-)
+_STALE = "while the global weights lag too far behind, the script evaluates its local weights"
 _STALE_AT_SITE = (
     "most of the global weights did not change between two evaluations, so this site has evaluated its local weights "
-    "since then. Except for the last one, those results and their checkpoints may suit this site better than the "
-    "others; to avoid that, evaluate less often than the run synchronizes"
+    "since then, except at the end. Its results and best checkpoint may therefore suit only its own data; to avoid "
+    "that, evaluate less often, or use a smaller --sync-every"
 )

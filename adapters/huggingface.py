@@ -231,6 +231,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
         training.compare_rows(train_dataloader)
         self._divide_data(train_dataloader, steps_per_epoch)
+        if _couples_rows(trainer):  # another loader would not help
+            training.sizer.undivided_reason = "in_batch_classes"
         if self._output.warning:
             training.warn("output_not_locked", self._output.warning)
 

@@ -43,7 +43,7 @@ from ..common.process.stdio import echo, make_stdout_expendable, protect
 from ..common.redaction import KeySource, KeyText, is_invitation, redact
 from ..common.run.folder import RunFolder, display_path, find_run
 from ..launcher.config import UpConfig
-from ..launcher.script_options import ScriptOptions
+from ..launcher.script_options import ScriptOptions, logging_environment
 from .docs import docs
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
 from .invitations import INVITATION_ARGUMENT, JoinCommand, invite, read_invitation
@@ -82,6 +82,7 @@ _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=fi
 @click.option(
     "--log-level", default="info", show_default=True, help="Minimum log level: debug, info, warning or error."
 )
+@click.option("--verbose", is_flag=True, help="Show the learners' log events, and all metrics in the summary.")
 @click.pass_context
 def group(context: click.Context, /, parent: int | None, *, supervise: bool, **logging: Any) -> None:
     """Train one model across distant, heterogeneous and unreliable machines.
@@ -106,12 +107,14 @@ def group(context: click.Context, /, parent: int | None, *, supervise: bool, **l
         echo(context.get_help())
 
 
-def _open_log(context: click.Context, process: str, config: Any, **more: Any) -> None:
+def _open_log(context: click.Context, process: str, config: Any, describe: Any = None, **more: Any) -> None:
     """Configure logging, then log the effective settings and which of them came from the environment."""
-    from ..common.log import configure, get_logger
+    from ..common.log import configure, get_logger, use_sentences
 
     logging = context.obj
     configure(process, json_file=logging["log_file"], level=logging["log_level"], terminal=logging["terminal"])
+    if describe is not None:
+        use_sentences(describe)
     variables = [*from_environment(context), *from_environment(context.find_root())]
     get_logger(process).info("settings", **effective_settings(config, **more), from_environment=variables)
 
@@ -259,30 +262,32 @@ def _run_learner(context: click.Context, command: tuple[str, ...], options: dict
         given |= ScriptOptions.of(options).script_environment(options["run"], share_model=share_model)
         if isinstance(key := options["key"], KeyText):
             given[variable("key")] = os.fsdecode(key.content)
-        check = partial(_check_invitation, options) if is_invited else None
+        given |= logging_environment(context.obj)
+        check = partial(_check_invitation, options, is_verbose=context.obj["verbose"]) if is_invited else None
         return run_learner_command(command, given, options["name"], check)
     reject_options(ScriptOptions.types(), "applies only to your own script; add `-- COMMAND`")
     from ..learner.net.discovery import resolve_name
+    from ..learner.terminal import describe
 
     own = resolve_name(options["run"], options["name"] or None, options["key"], "learner")
     config = LearnerConfig.of(options | own)
     with loading():
         from ..recipes.main import main as run_learner
-        from ..recipes.terminal import show_sentences
 
     work = {name: options[name] for name in ("data", "device", "save_model")}
     work["threads"] = options["threads"] or usable_cores()
-    show_sentences()
-    _open_log(context, config.name, config, **work)
+    _open_log(context, config.name, config, None if context.obj["verbose"] else describe, **work)
     return run_learner(config, **work)
 
 
-def _check_invitation(options: dict[str, Any]) -> None:
+def _check_invitation(options: dict[str, Any], *, is_verbose: bool) -> None:
     """Raise DilocoError unless the hub accepts the invitation. A script may load for minutes before it finds out."""
+    from ..common.log import use_sentences
     from ..learner.net.discovery import discover
-    from ..recipes.terminal import show_sentences
+    from ..learner.terminal import describe
 
-    show_sentences()
+    if not is_verbose:
+        use_sentences(describe)
     discover(options["broker"], "", options["join_timeout_seconds"], options["key"], options["name"])
 
 

@@ -21,7 +21,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Mapping, MutableMapping
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, cast
@@ -58,17 +58,17 @@ def configure(process: str, *, json_file: Path | None = None, level: str = "info
     _outputs.threshold = LEVELS[level]
     _outputs.terminal = terminal
     _outputs.throttle = _Throttle()
+    _outputs.describe = lambda _: None
     if old is not None:
         old.close()
 
 
 def use_sentences(describe: Callable[[Mapping[str, Any]], str | None]) -> None:
-    """Show events on a terminal as the sentence `describe(event)`: '' hides an event, and None keeps its usual line.
+    """Show events on stderr as the sentence `describe(event)`: '' hides an event, and None keeps its usual line.
 
-    With --log-level debug, all events keep their usual lines.
+    It lasts until the next configure(). With --log-level debug, all events keep their usual lines.
     """
-    if sys.stderr.isatty():
-        _outputs.describe = describe
+    _outputs.describe = describe
 
 
 def get_logger(name: str) -> FilteringBoundLogger:
@@ -198,14 +198,19 @@ def _complete(_: Any, method: str, event: MutableMapping[str, Any]) -> MutableMa
     return complete
 
 
+def describe_fields(event: Mapping[str, Any], without: Collection[str] = ()) -> str:
+    """Return an event's name and its fields as `name key=value ...`."""
+    omitted = {*_OWN_FIELDS, "part", "exception", *without}
+    fields = (f"{key}={_human_value(value)}" for key, value in event.items() if key not in omitted)
+    return " ".join([event["event"], *fields])
+
+
 def _human_line(event: Mapping[str, Any]) -> str:
-    rest = {key: value for key, value in event.items() if key not in (*_OWN_FIELDS, "part")}
-    traceback = rest.pop("exception", None)
+    traceback = event.get("exception")
     words = [datetime.now().astimezone().strftime("%H:%M:%S"), event["process"]]
     if LEVELS[event["level"]] > LEVELS["info"]:
         words.append(event["level"].upper())
-    words += [event["event"], *(f"{key}={_human_value(value)}" for key, value in rest.items())]
-    line = printable(" ".join(words))
+    line = printable(" ".join([*words, describe_fields(event)]))
     if isinstance(traceback, str):
         line += "".join(f"\n    {printable(row)}" for row in traceback.splitlines())
     return line

@@ -17,6 +17,7 @@ LEARNER_WARNINGS = {
     "hooks_not_called": "The Trainer is only partly supported",
     "length_unknown": "The script's length is unknown",
     "local_tensors_untrained": "Local tensors started over",
+    "loss_not_checked": "The loss may need whole batches",
     "lr_not_scaled": "The learning rate schedule is cut off",
     "no_tokens": "Steps had no tokens",
     "not_finite": "A loss was not finite",

@@ -48,6 +48,7 @@ services:
       DILOCO_DEVICE:
       DILOCO_SAVE_MODEL: "false" # each replica would leave a copy in the volume
       DILOCO_LOG_LEVEL:
+      DILOCO_VERBOSE: "1" # a container's output is its only log
       DILOCO_NOTICE_SECONDS:
       DILOCO_ORPHAN_TIMEOUT_SECONDS:
     volumes:

@@ -67,6 +67,7 @@ x-settings: &settings
 
 x-client: &client
   DILOCO_LOG_LEVEL:
+  DILOCO_VERBOSE: "1" # a container's output is its only log
   DILOCO_BROKER: tcp://broker:5550
   DILOCO_RUN: ${DILOCO_RUN:-run}
 

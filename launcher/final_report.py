@@ -42,7 +42,6 @@ from ..syncer.storage.catalog import KeptModel, Wanted, find_model
 
 log = get_logger("evaluator")
 
-_RESULT_FILES = ("model.safetensors", "report.html", "metrics.csv", "summary.json", "logs", "global", "tape")
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt")
 """File suffixes that an export rejects, because they suggest `torch.load`, which cannot read safetensors."""
 _LARGE_FOLDER_BYTES = 10**9
@@ -57,10 +56,30 @@ _FINISHED_JOIN_SECONDS = 10.0
 """How long the evaluator tries to join a run that is marked as finished, in case a new syncer is extending it."""
 
 
-def show_summary(status: RunStatus, console: PlainConsole) -> None:
-    """Print the metrics as a table, without those that are unknown."""
+def show_outcome(status: RunStatus, folder: RunFolder, console: PlainConsole) -> None:
+    """Print what a finished run has trained, in what time, and where its model is."""
+    metrics = status.metrics
+    work = f"{metrics.step or 0:,} steps"
+    if metrics.ended_early:
+        work = f"{metrics.step or 0:,} of {metrics.steps_total or 0:,} steps"
+    if metrics.passes is not None:
+        work += f" ({metrics.passes:.1f} passes over the data)"
+    learners = len(status.learners) + len(status.forgotten)
+    outcome = f"trained {work} in {rounded_time(metrics.seconds)}, with {learners} learner{'s' * (learners != 1)}"
+    console.print(outcome, style="bold", soft_wrap=True)
+    if worth := describe_worth(metrics):
+        console.print(worth, soft_wrap=True)
+    elif learners > 1:
+        console.print("the time alone is unknown; see `diloco docs dashboard#was-it-worth-it`", soft_wrap=True)
+    for what, file in (("model", folder.model), ("report", folder.path / "report.html")):
+        if file.exists():
+            console.print(f"the {what} is in {display_path(file)}", soft_wrap=True)
+
+
+def show_summary(status: RunStatus, console: PlainConsole, *, is_verbose: bool = True) -> None:
+    """Print a table of the losses and any problems and, if `is_verbose`, of all other known metrics."""
     shown = status.results()
-    rows = Table(title=f"run {shown['run']}", title_justify="left", box=None, show_header=False, padding=(0, 2, 0, 0))
+    rows = Table(box=None, show_header=False, padding=(0, 2, 0, 0))
     first = shown["val_loss_first"]
     last = shown["val_loss_last"]
     if last is not None:
@@ -71,13 +90,23 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
         rows.add_row(label, text)
     if status.training_loss is not None:
         rows.add_row("training loss", f"{status.training_loss:.4g} (mean over learners)")
+    if faults := _describe_faults(status):
+        rows.add_row("faults", faults)
+    if is_verbose:
+        _add_details(rows, status)
+    elif status.main_loss:
+        rows.add_row("lost work", status.main_loss)
+    if rows.row_count:
+        console.print(rows)
+
+
+def _add_details(rows: Table, status: RunStatus) -> None:
+    shown = status.results()
     if "passes" in shown:
         rows.add_row("passes", f"{shown['passes']:.2f} over the data, by all learners together")
     for name in ("steps", "merges"):
         if shown[name] is not None:
             rows.add_row(name, str(shown[name]))
-    if faults := _describe_faults(status):
-        rows.add_row("faults", faults)
     for label, text in efficiency_rows(status):
         rows.add_row(label, text)
     for learner in shown_learners(status):
@@ -90,10 +119,6 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
         }
         if known := [form(values[name]) for name, form in forms.items() if values[name] is not None]:
             rows.add_row(learner.name, ", ".join(known))
-    console.print(rows)
-    if worth := describe_worth(status.metrics):
-        console.print(f"{worth}.", style="bold", soft_wrap=True)
-    show_warnings(status, console)
 
 
 def _describe_faults(status: RunStatus) -> str:
@@ -104,7 +129,7 @@ def _describe_faults(status: RunStatus) -> str:
         if row.state == "lost"
     ]
     if not lost:
-        return "" if status.faults is None else str(status.faults)
+        return str(status.faults or "")
     crashes = f"{status.faults} on this machine; " if status.faults else ""
     return f"{crashes}lost {first_names(lost)}"
 
@@ -184,14 +209,15 @@ def _save_verdict(folder: RunFolder) -> None:
         write_text(folder.path / "summary.json", json.dumps(summary, indent=1) + "\n")
 
 
-def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) -> None:
-    """Write a finished run's report, and print its metrics and a sample of generated text. `data` is --data."""
+def show_results(folder: RunFolder, console: PlainConsole, data: Path | None, *, is_verbose: bool = False) -> None:
+    """Write a finished run's report, and print its outcome and a sample of generated text. `data` is --data."""
     save_report(folder, console)
-    show_summary(read_summary(folder), console)
+    status = read_summary(folder)
+    show_outcome(status, folder, console)
+    show_summary(status, console, is_verbose=is_verbose)
     _show_sample(folder, console, "def " if data is None else "\n")
+    show_warnings(status, console)
     show_verdict(RunSource.of_summary(folder), console)
-    files = ", ".join(name for name in _RESULT_FILES if (folder.path / name).exists())
-    console.print(f"in {folder.name}: {files}", soft_wrap=True)
     if note := describe_large_folder(folder):
         console.print(note, soft_wrap=True)
 
@@ -381,7 +407,11 @@ def show_report(source: RunSource, to: Path | None) -> None:
     console = PlainConsole()
     for path in write_report(source, to):
         console.print(display_path(path), soft_wrap=True)
-    show_summary(source.read(), console)
+    status = source.read()
+    show_summary(status, console)
+    if worth := describe_worth(status.metrics):
+        console.print(f"{worth}.", style="bold", soft_wrap=True)
+    show_warnings(status, console)
     show_verdict(source, console)
 
 

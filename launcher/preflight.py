@@ -77,6 +77,8 @@ class Prepared:
     """The command that learners run; None for the built-in learner."""
     gpus: list[str] = field(default_factory=list)
     """The CUDA_VISIBLE_DEVICES entries that the copies of the command divide among them."""
+    is_verbose: bool = False
+    """Whether the console shows all events and metrics."""
 
 
 class AlreadyFinished(Exception):

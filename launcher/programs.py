@@ -24,6 +24,7 @@ from .hub import key_file, local_host
 from .ports import free_port
 from .preflight import Prepared
 from .restarts import Role
+from .script_options import logging_environment
 
 
 class Program(NamedTuple):
@@ -133,6 +134,7 @@ def _launch_script(prepared: Prepared, command: Command, name: str, gpus: list[s
         outcome.VARIABLE: str(outcomes),
         "PYTHONUNBUFFERED": "1",
         "OMP_WAIT_POLICY": os.environ.get("OMP_WAIT_POLICY", "PASSIVE"),
+        **logging_environment({"log_file": prepared.folder.log(name), "verbose": prepared.is_verbose}),
         **config.script_environment(prepared.setup.settings.run),
         **_access(prepared, name),
     }

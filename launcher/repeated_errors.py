@@ -1,8 +1,12 @@
-"""Keeps `diloco up` from printing the same error for every copy, rank and restart of a script."""
+"""Keeps `diloco up` from printing the same error or warning for every copy, rank and restart of a script."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
+
+_NOTICE = re.compile(r"\d\d:\d\d:\d\d ((?:note|warning): .*)")
+"""A line of learner/terminal.py."""
 
 
 class RepeatedErrors:
@@ -11,6 +15,16 @@ class RepeatedErrors:
     def __init__(self) -> None:
         self._first_names: dict[str, str] = {}
         """The process for which each message was shown."""
+        self._first_notifiers: dict[str, str] = {}
+        """The same for notes and warnings."""
+
+    def without_repetition(self, line: str, name: str) -> str:
+        """Return a line of the script `name`, or '' if it is a note or a warning that another copy has shown."""
+        notice = _NOTICE.fullmatch(line)
+        if notice is None:
+            return line
+        kind = re.sub(r"[\d.]+", "", notice[1])  # the copies' measurements differ slightly
+        return notice[1] if self._first_notifiers.setdefault(kind, name) == name else ""
 
     def shorten(self, line: str, name: str, errors: Iterable[str]) -> str:
         """Return a line from or about the process `name`, without those of its `errors` that were already shown."""

@@ -11,7 +11,7 @@ from ..common.files import LineTail
 from ..common.run.folder import RunFolder
 
 _DIFFERENCES = ("data_differs", "rows_differ", "rates_differ", "version_differs")
-_NOTES = ("awaiting_learners", "run_length", "whole_batches", "data_plan", "checkpoint_resumed", "dataset_size_differs")
+_NOTES = ("awaiting_learners", "whole_batches", "data_plan", "checkpoint_resumed", "dataset_size_differs")
 _WARNINGS = (*_DIFFERENCES, "data_repeated", "rows_repeated", "no_older_checkpoints")
 
 
@@ -68,6 +68,8 @@ class RunEvents:
                     self.is_syncer_busy = False
                 case "left" | "lost":
                     self.external_learners.discard(name)
+                case "run_length":  # the plan, and then how the batch is divided
+                    notes += [f"note: {part}" for part in str(event.get("message")).split("; ", 1)]
                 case kind if kind in _NOTES:
                     notes.append(f"note: {event.get('message')}")
         return notes

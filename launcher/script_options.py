@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..common.config import JOIN_OPTIONS_VARIABLE, Settings
+from ..common.config import JOIN_OPTIONS_VARIABLE, Settings, variable
 from ..common.errors import SettingError
 
 AUTOLOAD = Path(__file__).parents[1] / "adapters" / "autoload"
@@ -60,6 +61,11 @@ class ScriptOptions(Settings):
         if self.local:
             arguments.setdefault("tensors", {})["local"] = [pattern.strip() for pattern in self.local.split(",")]
         return arguments
+
+
+def logging_environment(logging: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variables that pass the global logging options to a script (see learner/terminal.py)."""
+    return {variable(name): str(logging.get(name) or "") for name in ("log_file", "log_level", "verbose")}
 
 
 def dropped_join_options(earlier: str, later: str) -> list[str]:

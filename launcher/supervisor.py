@@ -220,7 +220,8 @@ class Supervisor:
         # A session records its error before it raises it, so the record precedes the traceback.
         outcomes = outcome.recorded(programs.outcomes_folder(self.folder, name))
         errors = [each.message for each in outcomes if each.is_error]
-        self._show([f"[{name}] {self._repeated.shorten(line, name, errors)}" for line in lines])
+        if new_lines := [new for line in lines if (new := self._repeated.without_repetition(line, name))]:
+            self._show([f"[{name}] {self._repeated.shorten(line, name, errors)}" for line in new_lines])
 
     def _with_exit_details(self, child: Child, ended: Exit) -> Exit:
         """Return `ended` with two details filled in: whether the process had joined, and the error that ended it."""

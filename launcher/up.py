@@ -7,6 +7,7 @@ import shutil
 import time
 from collections.abc import Mapping
 from contextlib import closing, suppress
+from dataclasses import replace
 from typing import Any
 
 from ..common.config import FIRST_LEARNER
@@ -64,7 +65,7 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
     console = PlainConsole(stderr=as_json)
     with StopRequest() as stop_request:
         try:
-            prepared = prepare(given)
+            prepared = replace(prepare(given), is_verbose=bool(logging.get("verbose")))
         except AlreadyFinished as finished:
             console.print(str(finished), soft_wrap=True)
             if as_json:
@@ -197,6 +198,8 @@ def _supervise(
     now = RunStatus(metrics=RunMetrics(run=source.run, state="starting"))
     shown_at = 0.0
     sync_choice = ""
+    # Its traffic matters only on the links to other machines.
+    shows_interval = supervisor.prepared.is_verbose or supervisor.prepared.config.host is not None
     failures = Repeats(60.0)
     reported: dict[str, Any] = {}
     while not (supervisor.is_done or stop_request.requested):
@@ -219,7 +222,7 @@ def _supervise(
                 if failures.due(shown_at):
                     log.exception("display_failed")
                     display.note("the progress display has failed (see logs/up.jsonl), but the run continues")
-            if now.sync_choice not in ("", sync_choice):
+            if shows_interval and now.sync_choice not in ("", sync_choice):
                 display.note(sync_choice := now.sync_choice)
         time.sleep(_POLL_SECONDS)
 
@@ -247,7 +250,7 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
     if supervisor.finished and not stop_request.requested:
         if config.evaluator:
             evaluate_final_model(folder, config.data, config.eval_device or config.device)
-        show_results(folder, console, config.data)
+        show_results(folder, console, config.data, is_verbose=supervisor.prepared.is_verbose)
         for output in recorded_outputs(outcomes_folder(folder, FIRST_LEARNER)):
             console.print(f"the Trainer's output is in {display_path(output)}", soft_wrap=True)
         final = read_summary(folder)

@@ -2,7 +2,7 @@
 
 public API         session.py, options.py, observer.py
 for adapters       adapter_interface.py
-joining            arguments.py, open_sessions.py
+joining            arguments.py, open_sessions.py, terminal.py
 each step          step_recorder.py and checks/, then boundaries.py, exchange.py and tape.py
 a shared job       data/, lr_scaling.py
 without a run      solo.py

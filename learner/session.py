@@ -92,6 +92,7 @@ from .state.mailbox import Joined
 from .state.timing import Progress
 from .step_recorder import StepRecorder
 from .tape import LearnerTape
+from .terminal import configure_script_log
 
 log = get_logger("learner")
 
@@ -210,6 +211,7 @@ def join(
         # the model holds the final global weights
         ```
     """
+    configure_script_log()
     group = learner_group(process_group)
     job = group_or_default("job", job)
     data = group_or_default("data", data)

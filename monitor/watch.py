@@ -29,7 +29,6 @@ from .worth import describe_worth
 LINE_SECONDS = 10.0
 """Interval between progress lines when the output is not a terminal."""
 READ_SECONDS = 1.0
-NOTES = 3
 NOT_IN_LINE = ("quorum", "rejected", "lost", "lasting")
 """Kinds of alerts that the one-line status omits, to stay short."""
 LOGGED_IN_PROGRESS = 3
@@ -45,25 +44,17 @@ STATES = {"live": "green", "stalled": "yellow", "lost": "red", "left": "dim", "g
 
 
 class LiveDisplay:
-    """Shows a run's progress and the latest notes on a terminal, redrawn in place."""
+    """Shows a run's progress on a terminal, redrawn in place, and prints notes above it."""
 
     def __init__(self, console: Console) -> None:
-        self._panel: RenderableType = styled("starting")
-        self._notes: list[str] = []
-        self._live = Live(self._panel, console=console, auto_refresh=False)
+        self._live = Live(styled("starting"), console=console, auto_refresh=False)
         self._live.start()
 
     def update(self, status: RunStatus) -> None:
-        self._panel = progress_panel(status)
-        self._draw()
+        self._live.update(progress_panel(status), refresh=True)
 
     def note(self, message: str) -> None:
-        clock = time.strftime("%H:%M:%S")
-        self._notes = [*self._notes, f"{clock} {message}"][-NOTES:]
-        self._draw()
-
-    def _draw(self) -> None:
-        self._live.update(Group(self._panel, *(styled(note, "yellow") for note in self._notes)), refresh=True)
+        self._live.console.print(styled(message, "yellow" if message.startswith("warning") else ""), soft_wrap=True)
 
     def close(self) -> None:
         self._live.stop()
@@ -76,15 +67,18 @@ class PlainDisplay:
         self._console = console
         self._shown_at = -LINE_SECONDS
         self._state: tuple[object, ...] = ()
+        self._line = ""
 
     def update(self, status: RunStatus) -> None:
         now = time.monotonic()
         final_loss = status.val_loss if status.metrics.state in OVER else None
         state = status.metrics.state, bool(status.blocked), final_loss
-        if now - self._shown_at >= LINE_SECONDS or state != self._state:
+        has_changed = state != self._state and line(status) != self._line
+        if now - self._shown_at >= LINE_SECONDS or has_changed:
             self._shown_at = now
             self._state = state
-            self.note(line(status))
+            self._line = line(status)
+            self.note(self._line)
 
     def note(self, message: str) -> None:
         self._console.print(message, soft_wrap=True)
@@ -161,18 +155,20 @@ def line(status: RunStatus) -> str:
     metrics = status.metrics
     if metrics.start_wait or not metrics.steps_total:
         return _starting(status)
-    loss = status.training_loss
-    lost = sum(row.state == "lost" for row in status.learners)
-    parts = [
-        f"{metrics.run} {metrics.state} {_position(status)}",
-        f"loss {_number(status.val_loss, '.3f')}{_unit(status)}" if loss is None else f"training loss {loss:.4g}",
-        *(f"{name} {value}" for name, value, _ in _logged(status)[:LOGGED_IN_PROGRESS]),
-        f"{_number(status.tokens_per_second, ',.0f')} tokens/s",
-        f"{sum(row.state in ('live', 'stalled') for row in status.learners)} live",
-        *([f"{lost} lost"] if lost else []),
-        f"up {size(metrics.bytes_up)} down {size(metrics.bytes_down)}",
-        *([] if metrics.state in OVER else [f"{stopwatch_time(status.seconds_left)} left"]),
-    ]
+    parts = [f"{metrics.run} {metrics.state} {_position(status)}"]
+    if status.training_loss is not None:
+        parts.append(f"training loss {status.training_loss:.4g}")
+    elif status.val_loss is not None:
+        parts.append(f"loss {status.val_loss:.3f}{_unit(status)}")
+    parts += [f"{name} {value}" for name, value, _ in _logged(status)[:LOGGED_IN_PROGRESS]]
+    if status.tokens_per_second:
+        parts.append(f"{status.tokens_per_second:,.0f} tokens/s")
+    if metrics.state not in OVER:
+        parts.append(f"{sum(row.state in ('live', 'stalled') for row in status.learners)} live")
+    if lost := sum(row.state == "lost" for row in status.learners):
+        parts.append(f"{lost} lost")
+    if metrics.state not in OVER and status.seconds_left is not None:
+        parts.append(f"{stopwatch_time(status.seconds_left)} left")
     return ", ".join(parts) + "".join(f" ({each.message})" for each in status.alerts if each.kind not in NOT_IN_LINE)
 
 
@@ -191,18 +187,14 @@ def progress_panel(status: RunStatus) -> RenderableType:
         styled(metrics.state, "cyan"),
         "" if metrics.state in OVER else f"{stopwatch_time(status.seconds_left)} left",
     )
-    loss = status.training_loss
-    row = Text.assemble(
-        "validation loss " if loss is None else "training loss ",
-        (_number(status.val_loss, ".3f") if loss is None else f"{loss:.4g}", "bold green"),
-        _unit(status),
-        "   tokens/s ",
-        (_number(status.tokens_per_second, ",.0f"), "bold"),
-        "   merges ",
-        (_number(metrics.merges, ","), "bold"),
-        "   faults ",
-        (_number(status.faults, ""), "bold"),
-    )
+    figures = []
+    if status.training_loss is not None:
+        figures.append(Text.assemble("training loss ", (f"{status.training_loss:.4g}", "bold green")))
+    elif status.val_loss is not None:
+        figures.append(Text.assemble("validation loss ", (f"{status.val_loss:.3f}", "bold green"), _unit(status)))
+    counts = {"tokens/s": status.tokens_per_second, "merges": metrics.merges, "faults": status.faults}
+    figures += [Text.assemble(f"{name} ", (f"{count:,.0f}", "bold")) for name, count in counts.items() if count]
+    row = styled("   ").join(figures)
     warnings = [styled(alert.message, "yellow") for alert in status.alerts]
     logged = [Text.assemble(name, " ", (value, "bold")) for name, value, _ in _logged(status)[:LOGGED_IN_PROGRESS]]
     rows = [row, styled("   ").join(logged)] if logged else [row]

@@ -173,8 +173,8 @@ class SharedJob(Record, frozen=True):
         sharers = max(2, learners)
         if self.divides_rows(sharers):
             text += (
-                "; they divide the rows of each batch, so pass --divide steps if you train a summed loss with SGD, or "
-                "if a custom or compiled loss compares the rows"
+                "; they divide the rows, so pass --divide steps if you use SGD on a summed loss, or a custom loss that "
+                "compares rows"
             )
         elif self.accumulation > 1:
             text += (

@@ -13,6 +13,7 @@ folder=$PWD/runs/$run
 # One task of an array has the array's own job ID, with which scontrol and scancel would act on all tasks.
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
 export PYTHONUNBUFFERED=1
+export DILOCO_VERBOSE=${DILOCO_VERBOSE-1} # a job's output is its only log
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} # since Slurm 22.05, srun may not inherit it
 
 signal=

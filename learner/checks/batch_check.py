@@ -7,8 +7,8 @@ differ in one of these ways, its heartbeats say so, and the syncer stops dividin
     class_weights       a cross entropy takes a mean with class weights
     in_batch_classes    a cross entropy has more classes if the batch has more rows
 
-The ranks of a learner must read batches of the same size, so only the first finding, which they all make at the same
-batch, takes effect without the syncer.
+The ranks of a learner must read batches of the same size. They all find `skipped_batches` at the same batch, so only
+that takes effect without the syncer.
 """
 
 from __future__ import annotations
@@ -18,16 +18,19 @@ from typing import Any
 from ...common.data.plan import Finding
 from ...common.log import get_logger
 from ..state.work import LearnerProgress
-from .loss_graph import BackwardWatch, CrossEntropy, cross_entropies, has_in_batch_classes
+from .loss_graph import BackwardWatch, CrossEntropy, cross_entropies, has_in_batch_classes, is_compiled
+from .model_warnings import ModelWarnings
 
 log = get_logger("learner")
 
 COMPARED_STEPS = 3
 """This many divided steps are compared with a whole one."""
+MAX_WATCHED_STEPS = 32
+"""No more steps are inspected, even if a learner's share is so large that its batches stay whole."""
 MIN_TIMED_STEPS = 3
 MAX_TIMED_STEPS = 8
 """The whole steps from which their duration is measured. The first two may compile the model."""
-MAX_LOST_STEPS = 0.015
+MAX_LOST_FRACTION = 0.015
 """Whole batches use up the job's rows in fewer steps. They may cost this fraction of its steps, or else one step."""
 SKIPPED_STEPS = 4
 SCALER_SKIPPED_STEPS = 32
@@ -41,13 +44,18 @@ class BatchCheck:
     Args:
         work: The learner's progress.
         accumulation: The micro-batches in a step of the script alone.
+        warnings: Told if the loss cannot be inspected.
     """
 
-    def __init__(self, work: LearnerProgress, accumulation: int) -> None:
+    def __init__(self, work: LearnerProgress, accumulation: int, warnings: ModelWarnings) -> None:
+        self._warnings = warnings
         self._work = work
         self._accumulation = accumulation
         self._whole_steps = 0
+        self._watched_steps = 0
         self._whole_losses: list[CrossEntropy] = []
+        """The cross entropies of a whole step or, until there is one, of the first backward pass. That usually has a
+        whole batch too, even if a gradient scaler has skipped its step."""
         self._divided_losses: list[list[CrossEntropy]] = []
         """The cross entropies of each divided step so far."""
         self._step_losses: list[CrossEntropy] | None = None
@@ -55,7 +63,7 @@ class BatchCheck:
         self._is_batch_whole = True
         self._unstepped_batches = 0
         """The divided batches that the script has taken since the optimizer's last step."""
-        self._has_failed = False
+        self._can_inspect = True
         self._watch: BackwardWatch | None = BackwardWatch(self._read_graph)
 
     def whole_batches_due(self) -> int:
@@ -69,7 +77,7 @@ class BatchCheck:
         wanted = 1
         if job is not None and share is not None:
             lost_steps = 1 / max(share.batch_fraction * work.sizer.accumulation, 1e-6) - 1
-            affordable = int(max(1.0, MAX_LOST_STEPS * job.steps) / max(lost_steps, 1e-6))
+            affordable = int(max(1.0, MAX_LOST_FRACTION * job.steps) / max(lost_steps, 1e-6))
             if affordable >= MIN_TIMED_STEPS:
                 wanted = min(affordable, MAX_TIMED_STEPS)
             elif not (affordable or work.schedule.is_first):
@@ -108,16 +116,16 @@ class BatchCheck:
         self._unstepped_batches = 0
         if self._is_batch_whole:
             self._whole_steps += 1
-            self._whole_losses = self._whole_losses or losses
+            self._whole_losses = losses or self._whole_losses
         elif len(self._divided_losses) < COMPARED_STEPS:
             self._divided_losses.append(losses)
         if losses and self._divided_losses:
             self._work.finding = self._work.finding or self._compare()
 
         # Reading the graph waits for the device, so it ends with the check, and pauses while no rows are divided.
-        lacks_whole_step = not self._whole_steps and self.whole_batches_due() > 0
-        lacks_divided_steps = len(self._divided_losses) < COMPARED_STEPS and self._work.sizer.divides_rows
-        if self._work.finding or not (lacks_whole_step or lacks_divided_steps):
+        self._watched_steps += self._watch is not None
+        has_seen_enough = len(self._divided_losses) == COMPARED_STEPS or self._watched_steps >= MAX_WATCHED_STEPS
+        if self._work.finding or has_seen_enough or not self._work.sizer.divides_rows:
             self.close()
         elif self._watch is None:
             self._watch = BackwardWatch(self._read_graph)
@@ -138,15 +146,17 @@ class BatchCheck:
 
     def _read_graph(self, outputs: Any) -> None:
         self._step_losses = self._step_losses or []
-        if self._has_failed:
+        if not self._can_inspect:
             return
         try:
             self._step_losses = cross_entropies(outputs) or self._step_losses
+            if not self._step_losses and self._work.sizer.divides_rows and is_compiled(outputs):
+                self._can_inspect = False
+                log.info("loss_is_compiled", message=_NOT_CHECKED.format("a compiled loss"))
         except Exception as error:  # noqa: BLE001 - any version of torch may change its private attributes
-            self._has_failed = True
-            log.warning("loss_not_checked", error=repr(error), message=_NOT_CHECKED)
+            self._can_inspect = False
+            self._warnings.warn("loss_not_checked", _NOT_CHECKED.format("this loss"), error=repr(error))
+        self._whole_losses = self._whole_losses or self._step_losses
 
 
-_NOT_CHECKED = (
-    "the run cannot inspect this loss; if it has class weights, or compares the rows of a batch, pass --divide steps"
-)
+_NOT_CHECKED = "the run cannot inspect {}; if it has class weights or compares rows, pass --divide steps"

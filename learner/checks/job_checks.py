@@ -42,12 +42,12 @@ _REMEDIES: dict[LimitReason, str] = {
     "class_weights": 'compute the loss with reduction="none", and divide its mean by the mean weight of the dataset',
 }
 """How to keep the script's steps, by the reason for which its rows are not divided any further."""
+_HELPED_BY_ACCUMULATION = ("loader", "skipped_batches")
 MIN_SAVING = 0.2
 """If dividing the rows saves less than this fraction of a step's time, the user is told."""
 _NO_SAVING = (
-    "dividing the batch saves little or no time: a step takes {divided:.3g} ms on this learner's share of the rows, "
-    "and {whole:.3g} ms on all of them, so the run will end about when one machine would. To finish sooner, pass "
-    "--divide steps, with which each learner takes fewer steps, or use a larger batch"
+    "dividing the batch saves little time ({divided:.3g} ms per step instead of {whole:.3g}); to finish sooner, pass "
+    "--divide steps or use a larger batch"
 )
 _MISCOUNTED = (
     "the job implies {:.4g} rows per step, but the loader draws a very different number, so the run's length and its "
@@ -82,13 +82,15 @@ class JobCheck:
             self._warnings.warn("rows_miscounted", _MISCOUNTED.format(work.step_work))
         job = work.schedule.job
         share = work.schedule.share
-        if job is None or share is None or not (work.has_peers and steps > STALE_STEPS):
+        if job is None or share is None:
             return
         if self._checked_job is not None and job.row_limit != self._checked_job.row_limit and self._is_first_rank:
-            log.info("run_length", message=f"the plan has changed: {job.describe(work.schedule.learners)}")
+            log.info("whole_batches", message=f"the plan has changed: {job.describe(work.schedule.learners)}")
             self._checks_rate = True
             self._checked_learners = 1
         self._checked_job = job
+        if not (work.has_peers and steps > STALE_STEPS):
+            return
         if self._checks_saving and (divided_seconds := timer.divided_step_seconds):
             self._checks_saving = False
             if 0 < (1 - MIN_SAVING) * timer.whole_step_seconds < divided_seconds and not work.finding:
@@ -112,7 +114,7 @@ class JobCheck:
             job = job.replace(row_limit=work.sizer.row_limit)
         divisor = job.step_divisor(learners)
         if divisor > planned_divisor:
-            log.info("run_length", message=f"the plan has changed: {job.describe(learners)}")
+            log.info("plan_changed", message=f"the plan has changed: {job.describe(learners)}")
         if job.keeps_steps or learners <= job.accumulation or divisor == 1:
             return
 
@@ -130,9 +132,11 @@ class JobCheck:
         else:
             return
         self._checks_steps = False
-        remedy = f"To keep the steps, {_REMEDIES[reason]}. Otherwise, train" if reason in _REMEDIES else "Train"
-        message += f". The model may be worse than one machine's: {risk}. {remedy} for more epochs"
-        self._warnings.warn("fewer_steps", message)
+        remedy = _REMEDIES.get(reason, "use fewer learners")
+        if reason in _HELPED_BY_ACCUMULATION and work.job.divide_accumulation:
+            remedy += ", or split the batch with gradient accumulation"
+        message += f". The model may be worse than one machine's: {risk}"
+        self._warnings.warn("fewer_steps", f"{message}. Train for more epochs or, to keep the steps, {remedy}")
 
 
 def announce_length(me: Identity, heartbeat: SyncerHeartbeat, warnings: ModelWarnings) -> None:

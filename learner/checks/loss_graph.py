@@ -31,7 +31,7 @@ class CrossEntropy(NamedTuple):
 
 def cross_entropies(outputs: Tensor | Sequence[Tensor]) -> list[CrossEntropy]:
     """Return the cross entropies from which `outputs` were computed. Waits for their device."""
-    nodes = list(_nodes([outputs] if isinstance(outputs, Tensor) else outputs))
+    nodes = list(_nodes(outputs))
     losses = [node for node in nodes if node.name().startswith("NllLoss")]
     found = []
     for node in losses:
@@ -43,6 +43,12 @@ def cross_entropies(outputs: Tensor | Sequence[Tensor]) -> list[CrossEntropy]:
         if is_handwritten and len(shape := _input_shape(node)) == 2:
             found.append(CrossEntropy(rows=shape[0], classes=shape[1]))
     return found
+
+
+def is_compiled(outputs: Tensor | Sequence[Tensor]) -> bool:
+    """Return whether a compiled function has returned a single number on the way to `outputs`, such as a loss."""
+    compiled = (node for node in _nodes(outputs) if node.name().startswith("CompiledFunction"))
+    return any(not output.shape for node in compiled for output in node._input_metadata)  # noqa: SLF001
 
 
 def has_in_batch_classes(whole: CrossEntropy, divided: Sequence[CrossEntropy]) -> bool:
@@ -90,9 +96,9 @@ class BackwardWatch:
                 torch.autograd.backward = watch._original  # noqa: SLF001
 
 
-def _nodes(outputs: Sequence[Tensor]) -> Iterator[Any]:
+def _nodes(outputs: Tensor | Sequence[Tensor]) -> Iterator[Any]:
     seen = set()
-    unvisited: list[Any] = [output.grad_fn for output in outputs]
+    unvisited: list[Any] = [output.grad_fn for output in ([outputs] if isinstance(outputs, Tensor) else outputs)]
     while unvisited:
         node = unvisited.pop()
         if node is not None and node not in seen:

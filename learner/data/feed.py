@@ -130,7 +130,7 @@ class Feed:
         self._shared_batches = None
         self._row_divider = None
         self.is_divided = False
-        self.work.sizer.has_plain_loader = loaders.can_divide_rows(loader)
+        self.work.sizer.undivided_reason = "script" if loaders.can_divide_rows(loader) else "loader"
         if not loaders.can_share_stream(loader):
             self.is_divided = self._divide_table(loader, cleanup, accumulation)
         elif self._link.me.shares_data or loaders.shards_of(loader) is not None:
@@ -199,7 +199,7 @@ class Feed:
 
     def _new_row_divider(self, accumulation: int, reads_per_batch: int = 1) -> RowDivider:
         if self._settings.divide == "auto" and self.check is None:  # a trainer may reload its loader in each epoch
-            self.check = BatchCheck(self.work, accumulation)
+            self.check = BatchCheck(self.work, accumulation, self._warnings)
         return RowDivider(self.work, self.check, reads_per_batch)
 
     def declare_micro_batches(self, per_epoch: int) -> None:

@@ -79,6 +79,8 @@ class _Iteration:
     has_ended: bool = False
     whole_batches_due: int = 0
     """How many more of its batches must be whole, for the check of the script."""
+    unstepped: int = 0
+    """How many of the untrained batches the script has taken without a step. The check has seen those."""
 
 
 class RowDivider:
@@ -129,8 +131,9 @@ class RowDivider:
         trained = [untrained.popleft() for _ in range(min(batches * self.reads_per_batch, len(untrained)))]
         for batch in trained:
             self.work.sizer.count_micro_batch(batch.rows)
-        for batch in trained[:: self.reads_per_batch]:
+        for batch in trained[self._iteration.unstepped :: self.reads_per_batch]:
             self._show_to_check(batch)
+        self._iteration.unstepped = 0
         if trained and trained[-1].positions is not None:
             self.work.complete_all_but(sum(batch.positions or 0 for batch in untrained))
 
@@ -138,6 +141,7 @@ class RowDivider:
         """Record that the script has taken `batches` batches, which have not been counted, without a step."""
         if batches <= len(self._iteration.untrained):
             self._show_to_check(self._iteration.untrained[batches - 1])
+            self._iteration.unstepped = batches
 
     def _show_to_check(self, batch: _Batch) -> None:
         if self._check is not None:

@@ -18,7 +18,7 @@ from statistics import fmean
 
 from torch import nn
 
-from ...common.data.plan import MIN_BATCH_NORM_ROWS, JobShare, RowLimit, SharedJob, whole_micro_batches
+from ...common.data.plan import MIN_BATCH_NORM_ROWS, JobShare, LimitReason, RowLimit, SharedJob, whole_micro_batches
 
 ACCUMULATION_TOLERANCE = 0.75
 """A learner keeps its number of micro-batches until its share differs by this many, since measured speeds fluctuate."""
@@ -35,7 +35,7 @@ class BatchSizer:
         mean_accumulation: Their mean over an epoch, which is lower if each epoch ends with a short step.
         batch_norms: The model's batch norm layers.
         row_scale: Multiplies the rows of the learner's share, to keep a fast learner within the script's steps.
-        has_plain_loader: False once the script has shown a loader that cannot make smaller batches.
+        undivided_reason: Why the loader keeps its batches whole, if allow_rows() is never called.
     """
 
     def __init__(self, accumulation: int = 1) -> None:
@@ -43,7 +43,7 @@ class BatchSizer:
         self.mean_accumulation: float = accumulation
         self.batch_norms: Sequence[nn.Module] = ()
         self.row_scale = 1.0
-        self.has_plain_loader = True
+        self.undivided_reason: LimitReason = "script"
         self._job: SharedJob | None = None
         self._share: JobShare | None = None
         self._micro_batches: int | None = None
@@ -118,7 +118,7 @@ class BatchSizer:
     def row_limit(self) -> RowLimit:
         """The smallest micro-batch that this learner can train on, given its loader and its model."""
         if not self._allowed_rows:
-            return RowLimit(reason="script" if self.has_plain_loader else "loader")
+            return RowLimit(reason=self.undivided_reason)
         fewest = self._usable_rows()[0]
         return RowLimit(fraction=fewest / self._allowed_rows[-1], reason="batch_norm" if fewest > 1 else "rows")
 

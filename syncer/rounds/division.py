@@ -275,7 +275,7 @@ class WorkScheduler:
         if self.progress is None or self.progress.job.row_limit.fraction == 1:
             return
         for member in everyone:
-            if member.heartbeat is not None and member.heartbeat.finding is not None:
+            if member.heartbeat is not None and member.heartbeat.finding is not None and self.has_job_data(member):
                 self.progress.job = self.progress.job.replace(row_limit=RowLimit(reason=member.heartbeat.finding))
                 self.refills += 1
                 return

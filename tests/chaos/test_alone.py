@@ -22,7 +22,15 @@ def lonely(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
     """A learner that looks for a broker where none is, while the other tests go on."""
     address = f"tcp://127.0.0.1:{free_port()}"
     with Process(
-        tmp_path_factory.mktemp("lonely"), "learner", "--broker", address, "--name", "one", "--join-timeout", "12"
+        tmp_path_factory.mktemp("lonely"),
+        "--verbose",
+        "learner",
+        "--broker",
+        address,
+        "--name",
+        "one",
+        "--join-timeout",
+        "12",
     ) as learner:
         yield learner
 
@@ -38,7 +46,7 @@ def test_learner_and_syncer_end_in_time_and_well_when_they_are_asked_to_after_th
     with (
         Process(tmp_path, "broker", "--port", str(port)) as broker,
         Process(tmp_path, "--log-file", "syncer.jsonl", "syncer", *syncs) as syncer,
-        Process(tmp_path, "learner", *at, "--name", "one", "--threads", "1", *text) as learner,
+        Process(tmp_path, "--verbose", "learner", *at, "--name", "one", "--threads", "1", *text) as learner,
     ):
         wait_for(lambda: "merged" in _log(tmp_path / "syncer.jsonl"), "rounds are merged", START_SECONDS)
         broker.child.kill()

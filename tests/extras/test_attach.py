@@ -41,7 +41,8 @@ def test_the_unchanged_trl_command_trains_on_two_learners(tmp_path: Path) -> Non
         --num_train_epochs 1 --per_device_train_batch_size 4 --learning_rate 2e-3 --use_cpu --bf16 false"""
     with up(tmp_path, "--", str(Path(sys.executable).with_name("trl")), *command.split()) as run:
         assert run.wait(5 * START_SECONDS) == 0, run.output
-    assert run.output.count("trainer_attached") == 2
+    logs = (tmp_path / "runs/it/logs").glob("learner-*.jsonl")
+    assert [log.read_text().count("trainer_attached") for log in logs] == [1, 1]
     assert "the Trainer's output is in out\n" in run.output
     folders = ("out", "_diloco/learner-2/out")
     first, second = (load_file(tmp_path / folder / "adapter_model.safetensors") for folder in folders)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.run.folder import RunFolder
+from facts import assert_mentions
 from run import Process
 from transport import free_port
 
@@ -16,6 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 LOST_WORK = "of the training was lost"
+SCRIPT_OR_PROGRESS = re.compile(r"\[learner-\d\] epoch|it (is starting|\w+ step)")
 SEEDED = f"""
 import runpy, sys, torch
 
@@ -25,11 +27,11 @@ runpy.run_path({str(EXAMPLES / "epochs.py")!r})
 """
 
 
-def up(folder: Path, *options: str) -> str:
+def up(folder: Path, *options: str, is_verbose: bool = False) -> str:
     """Run the example with two learners, and return the output."""
     (folder / "train.py").write_text(SEEDED)
     arguments = ["up", "--run=it", "--no-dashboard", "--learners=2", f"--broker-port={free_port()}", *options]
-    with Process(folder, *arguments, "--", sys.executable, "train.py") as process:
+    with Process(folder, *["--verbose"] * is_verbose, *arguments, "--", sys.executable, "train.py") as process:
         assert process.wait(400) == 0, process.output
     return process.output
 
@@ -50,7 +52,20 @@ def test_two_learners_merge_their_work_and_end_near_the_script_alone(tmp_path: P
     assert first == second < 1.3 * alone
     assert LOST_WORK not in output
 
+    own_lines = [line for line in output.splitlines() if not SCRIPT_OR_PROGRESS.match(line)]
+    assert len(own_lines) <= 16, output
+    assert sum("2 learners share" in line for line in own_lines) == 1
+    assert "the model is in runs/it/model.safetensors" in own_lines
+    assert re.search(
+        r"^trained 1,160 steps \(20\.\d passes over the data\) in .*, with 2 learners$", output, re.MULTILINE
+    )
+    assert '"event":"joined"' in (tmp_path / "runs/it/logs/learner-2.jsonl").read_text()
+
 
 def test_overwriting_the_steps_during_merges_ends_with_a_warning(tmp_path: Path) -> None:
     # A merge takes at least two of the four steps in a cycle.
     assert LOST_WORK in up(tmp_path, "--adopt=overwrite", "--sync-every=4")
+
+
+def test_verbose_shows_the_learners_events_and_all_metrics(tmp_path: Path) -> None:
+    assert_mentions(up(tmp_path, is_verbose=True), "learner joined run=it", "synchronizing every", "goodput", "traffic")

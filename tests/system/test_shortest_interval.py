@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 def test_the_choice_is_shown_everywhere_and_survives_a_killed_syncer(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with Run(tmp_path, "--sync-every", "shortest") as run:
+    with Run(tmp_path, "--sync-every", "shortest", environment={"DILOCO_VERBOSE": "1"}) as run:
         run.wait_for_output("synchronizing every", 2 * START_SECONDS)
         assert run.events("syncer", "sync_every_chosen")[0]["message"] in run.output
         assert run.folder.setup().settings.adopt == "rebase"

@@ -137,7 +137,7 @@ def test_ctrl_c_merges_the_last_deltas(tmp_path: Path, *, has_script: bool) -> N
     assert sum(event["last_deltas"] > 0 for event in final.values()) >= len(final) / 2  # the rest were in open rounds
     assert folder.summary()["tokens_pending"] == 0
     for name in ("learner-1", "learner-2"):
-        output = (folder.stderr(name) if has_script else folder.log(name)).read_text()
+        output = folder.log(name).read_text()
         assert "last_deltas_delivered" in output
         assert "reached its end" not in output
 

@@ -44,6 +44,7 @@ template:
           - name: DILOCO_BROKER
             value: {{ include "diloco.address" . }}
           - {name: DILOCO_KEY, value: /keys/key}
+          - {name: DILOCO_VERBOSE, value: "1"}
           {{- with .Values.run }}
           - {name: DILOCO_RUN, value: {{ quote . }}}
           {{- end }}

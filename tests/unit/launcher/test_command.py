@@ -158,6 +158,28 @@ def test_each_refusal_is_shown_once_while_the_run_lasts(
     assert all("refused: " in supervisor.folder.stderr(name).read_text() for name in supervisor.learners)
 
 
+def test_a_warning_of_several_copies_is_shown_once(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(
+        "import os, sys\n"
+        "from decoupled_diloco.common.log import get_logger\n"
+        "from decoupled_diloco.learner.terminal import configure_script_log\n"
+        "configure_script_log()\n"
+        "log = get_logger('learner')\n"
+        "log.info('joined', learner=sys.argv[1])\n"
+        "log.warning('slow', message=f'a step takes {os.getpid()} ms')\n"
+        "log.warning('other', message='only ' + sys.argv[1].replace('1', 'one'), seconds=3)\n"
+        "print('done', flush=True)\n"
+        "os.execlp('sleep', 'sleep', '60')\n"
+    )
+    supervisor, shown = start(syncer_logs("joined") + f"{sys.executable} train.py {{learner}}", learners=2)
+    supervise(supervisor, lambda: sum(line.endswith("done") for line in shown) == 2)
+    assert sum("warning: a step takes" in line for line in shown) == 1
+    assert "[learner-1] warning: only learner-one (other seconds=3)" in shown
+    assert "[learner-2] warning: only learner-2 (other seconds=3)" in shown
+    assert not any("joined" in line for line in shown)
+    assert all('"event":"joined"' in supervisor.folder.log(name).read_text() for name in supervisor.learners)
+
+
 def test_a_preempted_copy_is_always_restarted(start: Start) -> None:
     supervisor, shown = start(syncer_logs("joined") + "echo started; exit 143")
     supervise(supervisor, lambda: len(shown) > restarts.MAX_SCRIPT_FAILURES)

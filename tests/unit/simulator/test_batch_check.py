@@ -153,11 +153,25 @@ def test_an_ordinary_loss_is_divided(name: str) -> None:
     assert script.highest_rate_at_half == pytest.approx(0.5, abs=0.02)
 
 
-def test_first_steps_that_a_gradient_scaler_skips_are_no_finding() -> None:
-    script = Script(2, plain)
-    script.overflows = 20
-    assert script.finish() == "rows"
-    assert script.sizes["a"][30] == BATCH // 2
+@pytest.mark.parametrize(("loss", "reason"), [(plain, "rows"), (two_towers, "in_batch_classes")])
+@pytest.mark.parametrize("overflows", [1, 20])
+def test_first_steps_that_a_gradient_scaler_skips_do_not_change_the_result(
+    loss: Loss, reason: str, overflows: int
+) -> None:
+    original = torch.autograd.backward
+    script = Script(2, loss, 120)
+    script.overflows = overflows
+    wrapped = []
+    script.run.network.at(6, lambda: wrapped.append(torch.autograd.backward is not original))
+    assert script.finish() == reason
+    assert wrapped == [False]
+
+
+def test_a_compiled_loss_is_reported_as_unchecked(tmp_path: Path) -> None:
+    script = Script(2, torch.compile(two_towers, backend="aot_eager"), 40)
+    with logged(tmp_path) as events:
+        assert script.finish() == "rows"
+    assert len(events("loss_is_compiled")) == 2
 
 
 @pytest.mark.parametrize("learners", ["ab", "abcdef"])
