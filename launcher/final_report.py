@@ -79,7 +79,8 @@ def show_outcome(status: RunStatus, folder: RunFolder, console: PlainConsole) ->
 def show_summary(status: RunStatus, console: PlainConsole, *, is_verbose: bool = True) -> None:
     """Print a table of the losses and any problems and, if `is_verbose`, of all other known metrics."""
     shown = status.results()
-    rows = Table(box=None, show_header=False, padding=(0, 2, 0, 0))
+    title = f"run {shown['run']}" if is_verbose else None
+    rows = Table(title=title, title_justify="left", box=None, show_header=False, padding=(0, 2, 0, 0))
     first = shown["val_loss_first"]
     last = shown["val_loss_last"]
     if last is not None:

@@ -15,7 +15,6 @@ from ..common.log import configure, describe_fields, use_sentences
 from ..common.units import bit_rate, rounded_time, size
 
 _SENTENCES = {
-    "settings": "connecting to the run",
     "run_found": "found run {run}",
     "reading_data": "reading {source}",
     "loading_model": "loading the model on {device}",
@@ -34,7 +33,9 @@ _SENTENCES = {
     "left": "left the run after {local_steps:,} steps and {tokens:,} tokens on this machine",
     "left_before_joining": "stopped before joining",
 }
-_HIDDEN = frozenset({"text_ready", "gap", "term_changed", "learner_stopped", "kernels_loaded", "tensor_parallel"})
+_HIDDEN = frozenset(
+    {"settings", "text_ready", "gap", "term_changed", "learner_stopped", "kernels_loaded", "tensor_parallel"}
+)
 _ROUTINE = frozenset({"joined", "seeding", "waiting_for_final_model", "finished", "left", "last_deltas_delivered"})
 _TOLD_BY_UP = frozenset({"run_length", "whole_batches", "time_limit", "trainer_attached", "finished_with_warning"})
 """The copies of `diloco up` hide these events and the routine ones, because it reports the same for the whole run."""

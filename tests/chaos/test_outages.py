@@ -44,7 +44,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 
 def join(run: Run, name: str, *, of: str = "a") -> Process:
     where = ["--broker", run.broker, "--run", of, "--name", name]
-    return Process(run.place, "learner", *where, "--data", TEXT, "--threads", "1")
+    return Process(run.place, "--verbose", "learner", *where, "--data", TEXT, "--threads", "1")
 
 
 # --- the store -------------------------------------------------------------------------------------------------------

@@ -70,7 +70,7 @@ def test_copies_are_interrupted_resumed_and_awaited(tmp_path: Path) -> None:
         assert up.wait(120) == 1, up.output
     assert re.findall(r"final (.*)", up.output) == [f"True {load_file(folder.model)['bias'].item()}"] * 2
     assert_mentions(up.error_message, "saved", "learner-2", "exit code 1")
-    assert re.search(r"steps +24", up.output)
+    assert "trained 24 steps" in up.output
 
 
 @pytest.mark.parametrize(("module", "owner"), [("accelerate", "Accelerator"), ("lightning", "Fabric")])

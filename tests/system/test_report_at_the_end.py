@@ -47,7 +47,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, P
 def check_shown(place: Path, process: Process) -> None:
     shown = process.out.read_text("utf-8")
     assert re.search(r"validation loss +\d\.\d+ nats per byte", shown), shown
-    assert re.search(r"steps +12\b", shown), shown
+    assert "trained 12 steps" in shown, shown
     assert_mentions(shown, "200 bytes")
     assert "metrics.csv" in shown
     folder = place / "runs" / "it"

@@ -199,7 +199,7 @@ def test_a_process_begins_its_log_with_the_settings_in_force(
 ) -> None:
     monkeypatch.setenv("DILOCO_ORPHAN_TIMEOUT_SECONDS", "7")
     monkeypatch.setenv("DILOCO_LOG_FILE", str(tmp_path / "log.jsonl"))
-    assert run_command(["learner", "--name", "a", "--broker", "nonsense"]) == 2
+    assert run_command(["--verbose", "learner", "--name", "a", "--broker", "nonsense"]) == 2
     first = json.loads((tmp_path / "log.jsonl").read_text().splitlines()[0])
     assert (first["event"], first["name"], first["orphan_timeout_seconds"]) == ("settings", "a", 7)
     assert first["from_environment"] == ["orphan_timeout_seconds", "log_file"]

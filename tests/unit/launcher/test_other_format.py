@@ -36,6 +36,6 @@ def test_a_run_of_a_different_format_is_refused_and_left_untouched(
     version_zero.mkdir()
     (version_zero / "manifest.json").write_text(json.dumps({"format": other}))
     before = contents(tmp_path)
-    with pytest.raises(SettingError, match=rf"format {other}, .* formats {OLDEST_FORMAT} to {FORMAT}; .*upgrade\.md"):
+    with pytest.raises(SettingError, match=rf"format {other}, .* formats {OLDEST_FORMAT} to {FORMAT}; .*docs upgrade"):
         start(given)
     assert contents(tmp_path) == before

@@ -136,9 +136,7 @@ def test_a_run_that_starts_and_one_that_trains_fit_on_a_line() -> None:
         learners=[learner("a", state="live")],
         evaluations=[evaluation(3, "small", 2.5)],
     )
-    assert_mentions(
-        line(now), "running", "5/10", "2.500 nats/byte", "1,234 tokens/s", "1 live", "1.5 MB", "0 B", "1:15"
-    )
+    assert_mentions(line(now), "running", "5/10", "2.500 nats/byte", "1,234 tokens/s", "1 live", "1:15")
     assert "\n" not in line(now)
     assert_mentions(line(status({}, evaluations=[evaluation(0, "full", 5.5)])), "5/10", "5.500", "step 0")
 
@@ -300,7 +298,7 @@ def test_a_run_that_ended_without_a_last_word_is_where_its_checkpoint_is(folder:
     now = RunSource("it", "", folder).read()
     assert (now.metrics.state, now.metrics.step) == ("stopped", 70)
     assert "diloco up --resume runs/it" in now.trouble
-    assert "merges -" in " ".join(" ".join(drawn(progress_panel(now))).split())
+    assert "merges" not in " ".join(" ".join(drawn(progress_panel(now))).split())
 
 
 def test_a_summary_counts_only_until_the_run_has_a_later_checkpoint(folder: RunFolder) -> None:
@@ -405,7 +403,7 @@ def test_a_finished_run_keeps_its_lost_learners_and_ignores_the_loss_of_early_le
     now = RunSource("it", "", folder).read()
     assert [row.state for row in now.learners] == ["left", "left", "lost", "left"]
     assert now.training_loss == 1.5
-    assert "0 live, 1 lost," in line(now)
+    assert line(now).endswith("training loss 1.5, 1 lost")
 
 
 @pytest.mark.parametrize("prefix", ["remote-vm", "remote-gpu-node-017"])
@@ -520,7 +518,7 @@ def test_logged_metrics_are_shown_wherever_a_run_is_with_losses_first(folder: Ru
     (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": 7, "logged": logged | odd}))
     now, output = RunSource("it", "", folder).read(), io.StringIO()
     show_summary(now, PlainConsole(file=output, width=80))
-    assert "eval_loss 0.25, a 0.25, b 0.25, - tokens/s" in line(now)
+    assert "eval_loss 0.25, a 0.25, b 0.25" in line(now)
     assert drawn(progress_panel(now))[2].rstrip() == "eval_loss 0.25   a 0.25   b 0.25"
     for rows in (drawn(table(now)), output.getvalue().splitlines()):
         assert ["eval_loss", "0.25", "(step", "7)"] in [row.split() for row in rows]
