@@ -49,6 +49,8 @@ nav:
           - train/first-run.md
           - train/trainers.md
           - train/training-loop.md
+          - train/step-loop.md
+          - train/compatibility.md
           - train/fine-tuning.md
           - train/two-machines.md
           - train/pretraining.md

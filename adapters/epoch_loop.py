@@ -542,7 +542,7 @@ def _watch_backward(report_loss: Callable[[Tensor], None], cleanup: ExitStack) -
 
 _NOT_A_LOADER = (
     "join_epochs() needs the DataLoader of a map-style dataset as its third argument; read a stream or your own "
-    "batches through session.steps() (see `diloco docs training-loop#loop-over-steps`)"
+    "batches through session.steps() (see `diloco docs step-loop`)"
 )
 _ONE_LOOP = (
     "a run covers one loop over epochs, so give the script an argument that selects a stage or fold, and start a "
@@ -568,7 +568,7 @@ _STEP_OUTSIDE = (
     "the optimizer stepped outside the epoch's pass over the loader that join_epochs() was given, so the run would "
     "lose that step. Train on that same object, once per epoch, with gradients enabled, and step before asking for the "
     "next batch. Remove any prefetcher that reads ahead. For any other loop, see "
-    "`diloco docs training-loop#loop-over-steps`"
+    "`diloco docs step-loop`"
 )
 _COUNTED_BATCHES = (
     "In a run, an epoch can have fewer batches than len(loader). If the script calls next() for each of them, use "
@@ -576,5 +576,5 @@ _COUNTED_BATCHES = (
 )
 _NO_STEPS = (
     "the weights changed during a whole pass over the loader, but no torch optimizer stepped, so the run cannot tell "
-    "where a step ends; call session.step() yourself (see `diloco docs training-loop#loop-over-steps`)"
+    "where a step ends; call session.step() yourself (see `diloco docs step-loop`)"
 )

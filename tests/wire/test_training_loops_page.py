@@ -1,4 +1,4 @@
-"""The examples of docs/train/training-loop.md: one run of learners whose loops differ."""
+"""The examples of docs/train/training-loop.md and step-loop.md: one run of learners whose loops differ."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from logged import logged
 from syncer_run import SyncerRun, syncer_run
 from waiting import wait_for
 
-PAGE = (Path(__file__).parents[2] / "docs" / "train" / "training-loop.md").read_text("utf-8")
+GUIDES = Path(__file__).parents[2] / "docs" / "train"
+PAGES = "".join((GUIDES / name).read_text("utf-8") for name in ("training-loop.md", "step-loop.md"))
 EXAMPLES = Path(__file__).parents[2] / "examples"
-SCRIPTS = set(re.findall(r"examples/(\w+)\.py", PAGE))
+SCRIPTS = set(re.findall(r"examples/(\w+)\.py", PAGES))
 VARIANTS = {"variants --scheduler", "variants --f16", "variants --two-optimizers"}
 NEED_THEIR_OWN_RUN = {"quickstart", "accelerate_loop", "resume"}
 

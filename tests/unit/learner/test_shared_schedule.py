@@ -1,4 +1,4 @@
-"""The schedule of docs/train/training-loop.md: torch's own, computed from the run's progress."""
+"""The schedule of docs/train/step-loop.md: torch's own, computed from the run's progress."""
 
 from __future__ import annotations
 
