@@ -95,7 +95,7 @@ def race(
 
     from decoupled_diloco.common.files import write_text
 
-    from ..benchmarks.race.report import figure, notes, table
+    from ..benchmarks.race.report import brief_table, figure, notes, table
     from ..benchmarks.race.runner import Race, check_requirements, run_trial
     from ..experiments.plots import save
 
@@ -110,7 +110,7 @@ def race(
     )
     report = f"{table(results)}\n\n{notes(results)}"
     echo(report)
-    write_text(out / "race.md", report + "\n")
+    write_text(out / "race.md", f"{report}\n\n{brief_table(results)}\n")
     save(figure(results), out / "race.png")
     echo(f"saved race.jsonl, race.md and race.png in {out}", err=True)
 

@@ -178,7 +178,7 @@ def test_the_results_page_has_the_table_of_the_published_rows() -> None:
     docs = Path(__file__).parents[2] / "docs"
     published = read_results(docs / "results/race.jsonl").values()
     results = [each for each in published if each.trial.seed != TUNING_SEED]
-    assert report.table(results) in (docs / "method/results.md").read_text("utf-8")
+    assert report.brief_table(results) in (docs / "method/results.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("options", ["--steps 100", "--torchft 1 0 15 3 0", "--torchft 1 0 24 12 0", "--seed 0"])

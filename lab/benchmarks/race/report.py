@@ -48,6 +48,20 @@ def table(results: Sequence[Result]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
+def brief_table(results: Sequence[Result]) -> str:
+    """Return the table of the documentation: the medians, and the range of the training time."""
+    columns = ("Situation", "Method", "Training, s", "Command, s", "Loss")
+    rows: list[Sequence[str]] = [columns, ["---"] * len(columns)]
+    for number, situation in enumerate(_situations(results)):
+        for method, label in METHODS.items():
+            runs = _runs(results, situation, method)
+            if runs and (method != "alone" or number == 0):
+                _, training, command, loss, *_ = _measurements(runs)
+                medians = (cell.partition(" (")[0] for cell in (command, loss))
+                rows.append(["any" if method == "alone" else situation, label, training, *medians])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
 def verdict(runs: Sequence[Result], ours: Sequence[Result]) -> str:
     """Describe the median training time, command time and loss of `runs` against `ours`. Their wins are bold."""
     training = _ratio(runs, ours, "training_seconds")

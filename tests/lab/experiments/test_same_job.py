@@ -62,7 +62,22 @@ def test_a_control_trains_on_the_rows_of_one_learner(trial: Trial, expected: lis
     assert batches == expected
 
 
-@pytest.mark.parametrize("name", ["without-accumulation", "same-job"])
-def test_the_results_page_has_the_table_of_the_published_rows(name: str) -> None:
+def published_table(name: str) -> dict[str, float]:
+    """Return each line of the table of the published rows, with its improvement in percent."""
+    lines = improvement_table(read_results(DOCS / "results" / f"{name}.jsonl")).splitlines()[2:]
+    return {line: float(line.split(" | ")[6].rstrip("%")) for line in lines}
+
+
+def test_the_results_page_quotes_published_rows_including_the_worst() -> None:
     page = (DOCS / "method" / "results.md").read_text("utf-8")
-    assert improvement_table(read_results(DOCS / "results" / f"{name}.jsonl")) in page
+    section = page.partition("\n## Other jobs\n")[2].partition("\n## ")[0]
+    quoted = {line for line in section.splitlines() if line.endswith("% |")}
+    published = published_table("without-accumulation")
+    assert quoted <= published.keys()
+    assert min(published, key=published.__getitem__) in quoted
+
+
+@pytest.mark.parametrize(("name", "learners"), [("same-job", 2), ("same-job", 4), ("without-accumulation", 2)])
+def test_the_results_page_quotes_the_range_of_the_published_rows(name: str, learners: int) -> None:
+    shares = [share for line, share in published_table(name).items() if line.split(" | ")[1] == str(learners)]
+    assert f"{min(shares)}% to {max(shares)}%" in (DOCS / "method" / "results.md").read_text("utf-8")
