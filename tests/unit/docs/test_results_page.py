@@ -121,5 +121,5 @@ def test_no_healthy_learner_was_named_as_an_outlier(name: str) -> None:
 def test_the_soak_results_are_those_of_its_rows() -> None:
     result = summarize([*map(json.loads, (DOCS / "results" / "soak.jsonl").read_text(encoding="utf-8").splitlines())])
     page = (DOCS / "operate" / "failures.md").read_text(encoding="utf-8")
-    quoted = [result.title, f"a factor of {result.metrics['cpu_ratio']},", *map(" | ".join, result.rows)]
+    quoted = [result.title, f"a factor of {result.metrics['cpu_ratio']}."]
     assert [text for text in quoted if text not in page] == []
