@@ -272,6 +272,8 @@ class _RunLoop(EpochLoop):
         self._has_begun = False
         self._index = 0
         """The current epoch, counting from 0."""
+        self._evaluated_run_step = -math.inf
+        """The run's step at the end of the latest pass that trained."""
         self._checksums = self._checksum_weights()
         """Those of the weights that the script was last given between passes."""
         self._may_train = False
@@ -368,7 +370,10 @@ class _RunLoop(EpochLoop):
         is_run_stretched = not self.session.adapter.shares_job and self.session.progress.steps > script_steps
         if batches >= self._epoch_batches and not is_run_stretched:
             return True
-        return run_step // self._steps_per_epoch > self._index
+        # A learner that has slept through several epochs catches up by half an epoch at a time. With one step in each,
+        # it would evaluate nearly the same weights again and again, which looks like a plateau.
+        has_run_advanced = run_step - self._evaluated_run_step >= self._steps_per_epoch / 2
+        return has_run_advanced and run_step // self._steps_per_epoch > self._index
 
     def _own_step(self, batches: int) -> float:
         """Return the step that the script would derive from the epoch's number and the pass's `batches`."""
@@ -452,6 +457,8 @@ class _RunLoop(EpochLoop):
             self.session.finish()  # undoes any step after the run's end
         elif self._training.active:
             self._swap.enter_context(self._training.weights.for_evaluation())
+        if not self._may_train:
+            self._evaluated_run_step = self._training.script_step
         self._checksums = self._checksum_weights()
 
     def _load_local_weights(self) -> None:

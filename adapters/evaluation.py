@@ -67,9 +67,8 @@ class EvaluationWeights:
             self._session.adapter.warnings.warn("evaluations_are_local", _STALE_AT_SITE)
 
 
-_STALE = "while the global weights lag too far behind, the script evaluates its local weights"
+_STALE = "an evaluation uses this learner's own weights whenever most of its new steps are not merged yet"
 _STALE_AT_SITE = (
-    "most of the global weights did not change between two evaluations, so this site has evaluated its local weights "
-    "since then, except at the end. Its results and best checkpoint may therefore suit only its own data; to avoid "
-    "that, evaluate less often, or use a smaller --sync-every"
+    "this site's results and best checkpoint may suit only its own data. It evaluates its local weights, except at the "
+    "end, because too little was merged between two evaluations; evaluate less often, or use a smaller --sync-every"
 )

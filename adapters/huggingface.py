@@ -231,7 +231,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
         training.compare_rows(train_dataloader)
         self._divide_data(train_dataloader, steps_per_epoch)
-        if _couples_rows(trainer):  # another loader would not help
+        if _couples_rows(trainer):  # otherwise, a warning about fewer steps could blame the loader
             training.sizer.undivided_reason = "in_batch_classes"
         if self._output.warning:
             training.warn("output_not_locked", self._output.warning)

@@ -7,7 +7,6 @@ ignored.
 from __future__ import annotations
 
 import difflib
-import os
 import re
 from collections.abc import Mapping
 from dataclasses import is_dataclass
@@ -17,15 +16,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from ..common.config import (
-    COPY_VARIABLE,
-    ENV_PREFIX,
-    FINE_TUNING_PAGE,
-    INVITATION_VARIABLE,
-    SSH_COMMAND_VARIABLE,
-    variable,
-)
-from ..common.errors import DilocoError, SettingError
+from ..common.config import COPY_VARIABLE, ENV_PREFIX, INVITATION_VARIABLE, SSH_COMMAND_VARIABLE, variable
+from ..common.errors import DilocoError
 from ..common.printable import printable
 from ..common.redaction import redact_url
 from .help_sections import SectionedCommand
@@ -34,19 +26,6 @@ _LIMITS = ("BROKER_MEMORY", "LEARNER_MEMORY", "SYNCER_MEMORY")
 _INPUTS = ("TEXT", "KEY_FILE", "COMMAND", "PROJECT", "PACKAGES")
 COMPOSE_ONLY = {ENV_PREFIX + name for name in ("RESULTS", "GPUS", "TORCH_INDEX", *_INPUTS, *_LIMITS)}
 """Variables that only the Compose files use."""
-_TRAINING_COMMANDS = ("up", "syncer", "learner", "join", "evaluator")
-_NOW_TRL = "fine-tune with `diloco up -- trl sft --config FILE`"
-_WITH_TRAINER = {
-    **dict.fromkeys(("model", "revision", "lora", "lora_alpha", "lora_targets", "columns"), _NOW_TRL),
-    **dict.fromkeys(("gradient_accumulation", "gradient_checkpointing"), _NOW_TRL),
-    **dict.fromkeys(("eval_data", "eval_sequences", "hold_out"), _NOW_TRL),
-    "share_data": "copy the data to each machine",
-    "save_state": "the built-in learner keeps no state, and a Trainer keeps its own checkpoints",
-}
-_REMOVED = {name: f"{remedy} (see {FINE_TUNING_PAGE})" for name, remedy in _WITH_TRAINER.items()} | {
-    "compensation": "to keep every batch whole, pass --divide steps (see `diloco docs run-length`)"
-}
-"""The options that the training commands had in version 0.8.0, and what to do instead."""
 
 
 class EnvironmentCommand(SectionedCommand):
@@ -59,24 +38,13 @@ class EnvironmentCommand(SectionedCommand):
         self.epilog = self.epilog or _epilog(_options(self))
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        for removed in _REMOVED:
-            if os.environ.get(variable(removed)):  # if it were ignored, the run would train the demo instead
-                self._reject_removed(removed, variable(removed))
         try:
             return super().parse_args(ctx, args)
-        except click.NoSuchOption as error:
-            removed = error.option_name.removeprefix("--").removeprefix("no-").replace("-", "_")
-            self._reject_removed(removed, error.option_name)
-            raise
         except click.BadParameter as error:
             name = getattr(error.param, "name", None)
             if name and ctx.get_parameter_source(name) is ParameterSource.ENVIRONMENT:
                 error.param_hint = variable(name)
             raise
-
-    def _reject_removed(self, name: str, spelling: str) -> None:
-        if name in _REMOVED and self.name in _TRAINING_COMMANDS:
-            raise SettingError(f"{spelling} has been removed; {_REMOVED[name]}")
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
@@ -138,7 +106,7 @@ def _name_variables(ctx: click.Context, message: str) -> str:
 def unknown_variables(group: click.Group, environment: Mapping[str, str]) -> str:
     """Return a warning about unknown DILOCO_ variables, with suggestions, or '' if there are none."""
     without_option = {COPY_VARIABLE, INVITATION_VARIABLE, SSH_COMMAND_VARIABLE, variable("may_stop")}
-    known = COMPOSE_ONLY | without_option | _variables(group) | set(map(variable, _REMOVED))
+    known = COMPOSE_ONLY | without_option | _variables(group)
     unknown = []
     for name in sorted(environment):
         if name.startswith(ENV_PREFIX) and name not in known:

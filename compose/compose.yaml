@@ -31,10 +31,7 @@ x-torch: &torch
   TORCH_INDEX: ${DILOCO_TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
 
 # Settings of the run. A name without a value is passed through from the shell or compose/.env, if set.
-# The first two have been removed, and are passed only so that they fail instead of being ignored.
 x-settings: &settings
-  DILOCO_MODEL:
-  DILOCO_COMPENSATION:
   DILOCO_PRESET:
   DILOCO_SEED:
   DILOCO_STEPS:

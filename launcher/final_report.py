@@ -44,6 +44,7 @@ log = get_logger("evaluator")
 
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt")
 """File suffixes that an export rejects, because they suggest `torch.load`, which cannot read safetensors."""
+_NO_COMPARISON = "no comparison with one machine is available, usually because the learners shared a processor"
 _LARGE_FOLDER_BYTES = 10**9
 """The summary gives the size of a run's folder from this size on."""
 _SAMPLE_BYTES = 200
@@ -70,7 +71,7 @@ def show_outcome(status: RunStatus, folder: RunFolder, console: PlainConsole) ->
     if worth := describe_worth(metrics):
         console.print(worth, soft_wrap=True)
     elif learners > 1:
-        console.print("the time alone is unknown; see `diloco docs dashboard#was-it-worth-it`", soft_wrap=True)
+        console.print(_NO_COMPARISON, soft_wrap=True)
     for what, file in (("model", folder.model), ("report", folder.path / "report.html")):
         if file.exists():
             console.print(f"the {what} is in {display_path(file)}", soft_wrap=True)

@@ -133,8 +133,8 @@ def _position(status: RunStatus) -> str:
     metrics = status.metrics
     passes = f" ({metrics.passes_total:.3g} passes in total)" if metrics.passes_total else ""
     if metrics.passes is not None and metrics.passes_total:
-        planned = max(metrics.passes, metrics.passes_total)  # some of the last batches are trained twice
-        passes = f" (pass {metrics.passes:.2f} of {planned:.2f})"
+        done = min(metrics.passes, metrics.passes_total)  # some of the last batches are trained twice
+        passes = f" (pass {done:.2f} of {metrics.passes_total:.2f})"
     elif metrics.max_time_seconds and metrics.passes_done is not None:  # it may never reach the total
         passes = f" (pass {metrics.passes_done:.2f})"
     return f"step {_number(metrics.step, '')}/{metrics.steps_total}{passes}"

@@ -32,7 +32,7 @@ class Job:
         divide_accumulation: Whether a learner may get fewer micro-batches per step. join_epochs() passes False, so
             that only their rows are divided.
         divide_rows: Whether a learner may get micro-batches with fewer rows than the loader's `batch_size`. Pass False
-            if the loss compares the rows of a batch, as with in-batch negatives, or if the script needs their number.
+            if the script needs whole batches for a reason that the run cannot detect (`diloco docs compatibility`).
         start: If the model was loaded from a checkpoint of this job: the `session.progress.state_dict()` that was saved
             with it, or else the completed fraction, from 0 to 1. A new run that takes this learner's weights trains
             only the rest. A run that has a model keeps its own progress.

@@ -25,8 +25,9 @@ log = get_logger("learner")
 
 COMPARED_STEPS = 3
 """This many divided steps are compared with a whole one."""
-MAX_WATCHED_STEPS = 32
-"""No more steps are inspected, even if a learner's share is so large that its batches stay whole."""
+MAX_WATCHED_STEPS = 128
+"""No more steps are inspected, even if a learner's share is so large that its batches stay whole. It exceeds the whole
+batches that a loader may have prefetched."""
 MIN_TIMED_STEPS = 3
 MAX_TIMED_STEPS = 8
 """The whole steps from which their duration is measured. The first two may compile the model."""
@@ -56,6 +57,7 @@ class BatchCheck:
         self._whole_losses: list[CrossEntropy] = []
         """The cross entropies of a whole step or, until there is one, of the first backward pass. That usually has a
         whole batch too, even if a gradient scaler has skipped its step."""
+        self._has_class_weights = False
         self._divided_losses: list[list[CrossEntropy]] = []
         """The cross entropies of each divided step so far."""
         self._step_losses: list[CrossEntropy] | None = None
@@ -119,11 +121,11 @@ class BatchCheck:
             self._whole_losses = losses or self._whole_losses
         elif len(self._divided_losses) < COMPARED_STEPS:
             self._divided_losses.append(losses)
-        if losses and self._divided_losses:
+        if self._watch is not None:
+            self._watched_steps += 1
             self._work.finding = self._work.finding or self._compare()
 
         # Reading the graph waits for the device, so it ends with the check, and pauses while no rows are divided.
-        self._watched_steps += self._watch is not None
         has_seen_enough = len(self._divided_losses) == COMPARED_STEPS or self._watched_steps >= MAX_WATCHED_STEPS
         if self._work.finding or has_seen_enough or not self._work.sizer.divides_rows:
             self.close()
@@ -136,7 +138,7 @@ class BatchCheck:
             self._watch = None
 
     def _compare(self) -> Finding | None:
-        if any(loss.is_weighted_mean for losses in self._divided_losses for loss in losses):
+        if self._has_class_weights and self._work.sizer.divides_rows:
             return "class_weights"
         comparable = [losses for losses in self._divided_losses if len(losses) == len(self._whole_losses)]
         if len(comparable) < COMPARED_STEPS:
@@ -150,6 +152,7 @@ class BatchCheck:
             return
         try:
             self._step_losses = cross_entropies(outputs) or self._step_losses
+            self._has_class_weights |= any(loss.is_weighted_mean for loss in self._step_losses)
             if not self._step_losses and self._work.sizer.divides_rows and is_compiled(outputs):
                 self._can_inspect = False
                 log.info("loss_is_compiled", message=_NOT_CHECKED.format("a compiled loss"))

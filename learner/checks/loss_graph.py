@@ -24,7 +24,7 @@ class CrossEntropy(NamedTuple):
     rows: int
     classes: int
     targets: int = 0
-    """A hash of the target classes, or 0 if the script has built the loss from a log-softmax or a logsumexp."""
+    """A hash of the target classes, or 0 if they are unknown, as in a loss built from a log-softmax."""
     is_weighted_mean: bool = False
     """Whether it is divided by the sum of its targets' class weights, which varies more in a smaller batch."""
 
@@ -112,19 +112,17 @@ def _input_shape(node: Any) -> list[int]:
     return list(source._input_metadata[index].shape)  # noqa: SLF001
 
 
-def _saved(node: Any, name: str) -> Tensor | None:
-    """Return a tensor that a node has saved, unless a hook has packed it. Unpacking could repeat a forward pass."""
-    value = getattr(node, f"_raw_saved_{name}").data
-    return value if isinstance(value, Tensor) else None
-
-
 def _hash_targets(node: Any) -> int:
-    targets = _saved(node, "target")
-    return 0 if targets is None else hash(targets.cpu().numpy().tobytes())
+    targets = getattr(node._raw_saved_target, "data", None)  # noqa: SLF001
+    return hash(targets.cpu().numpy().tobytes()) if isinstance(targets, Tensor) else 0
 
 
 def _is_weighted_mean(node: Any) -> bool:
-    weights = _saved(node, "weight")
-    if weights is None or node._saved_reduction != MEAN_REDUCTION:  # noqa: SLF001
+    if node._saved_reduction != MEAN_REDUCTION:  # noqa: SLF001
         return False
+    # Hooks that offload saved tensors may allow only one unpacking, so the raw value is safer. Torch 2.6 lacks it.
+    raw = node._raw_saved_weight  # noqa: SLF001
+    weights = raw.data if hasattr(raw, "data") else node._saved_weight  # noqa: SLF001
+    if not isinstance(weights, Tensor):
+        return weights is not None  # a hook has packed them
     return len(set(weights.tolist()) - {0}) > 1  # a weight of 0 only masks a class, as `ignore_index` does

@@ -275,8 +275,9 @@ class WorkScheduler:
         if self.progress is None or self.progress.job.row_limit.fraction == 1:
             return
         for member in everyone:
-            if member.heartbeat is not None and member.heartbeat.finding is not None and self.has_job_data(member):
-                self.progress.job = self.progress.job.replace(row_limit=RowLimit(reason=member.heartbeat.finding))
+            finding = member.heartbeat.finding if member.heartbeat else None
+            if finding is not None and self.has_job_data(member) and not member.is_excluded:
+                self.progress.job = self.progress.job.replace(row_limit=RowLimit(reason=finding))
                 self.refills += 1
                 return
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Callable, Iterator
-from itertools import islice
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -22,7 +23,7 @@ from syncer_run import SyncerRun, syncer_run
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
-from waiting import pace
+from waiting import pace, wait_for
 
 ROWS = 96
 BATCH = 4
@@ -289,6 +290,30 @@ def test_the_model_keeps_its_local_weights_between_passes_if_the_global_ones_are
     assert script.epoch_ends == [STEPS, 2 * STEPS, 3 * STEPS]
     assert script.weights.tolist() == global_weights(run)
     assert not events("weights_replaced")
+
+
+def test_a_learner_that_slept_through_epochs_does_not_validate_after_each_step(run: SyncerRun) -> None:
+    def train_other() -> None:
+        other = Script()
+        with other.join(run, epochs=16, name="other") as other_loop:
+            for _ in other_loop:
+                other.train()
+
+    script = Script()
+    validated_at = []
+    with ThreadPoolExecutor() as pool, script.join(run, epochs=16) as loop:
+        session = loop.session
+        assert session is not None
+        for epoch in loop:
+            script.train()
+            validated_at.append(session.progress.fraction * 16)
+            if epoch == 0:
+                training = pool.submit(train_other)
+                wait_for(lambda: session.progress.fraction * 16 >= 6, "the other learner has trained five epochs")
+    training.result()
+    gaps = [later - earlier for earlier, later in pairwise(validated_at) if later < 15]
+    assert len(gaps) > 5
+    assert min(gaps) > 0.4
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])

@@ -171,7 +171,7 @@ def test_every_variable_of_the_compose_files_is_an_option_s_or_one_of_theirs() -
     told = "".join(path.read_text("utf-8") for path in (Path(__file__).parents[3] / "compose").glob("*.yaml"))
     named = set(re.findall(r"DILOCO_[A-Z_]+", told))
     options = {str(o.envvar) for command in ALL.values() for o in command.params if isinstance(o, click.Option)}
-    assert named - options - COMPOSE_ONLY == {"DILOCO_COMPENSATION"}  # which is passed only to be rejected
+    assert named <= options | COMPOSE_ONLY
     assert named >= COMPOSE_ONLY
     assert not COMPOSE_ONLY & options
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import click
 import pytest
 from decoupled_diloco.cli.commands import group, run_command
 from decoupled_diloco.common.config import TaskSettings
-from facts import assert_mentions
 
 RECIPE_OPTIONS = {*TaskSettings.types(), "eval_device", "data", "epochs", "evaluator", "eval_every"}
 """The task, model, data and evaluation options of the built-in training."""
@@ -41,34 +38,3 @@ def test_a_removed_command_or_option_gets_the_usual_error(
 ) -> None:
     assert run_command(arguments.split()) == 2
     assert error in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        "up --model gpt2",
-        "up --run it --lora=8",
-        "up --share-data",
-        "up --no-hold-out",
-        "syncer --gradient-accumulation 2",
-        "learner --no-save-state",
-        "join dd1_abc --model gpt2",
-        "evaluator --eval-data test.jsonl",
-    ],
-)
-def test_an_option_of_the_removed_trainer_points_to_the_tutorial(
-    arguments: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    option = "--" + arguments.rpartition("--")[2].replace("=", " ").split()[0]
-    assert run_command(arguments.split()) == 2
-    assert_mentions(capsys.readouterr().err, option, "removed", "diloco docs fine-tuning")
-
-
-def test_a_variable_of_the_removed_trainer_does_not_start_the_demo(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("DILOCO_MODEL", "gpt2")
-    assert run_command(["up", "--steps", "1"]) == 2
-    assert_mentions(capsys.readouterr().err, "DILOCO_MODEL", "trl sft", "diloco docs fine-tuning")
-    assert not list(tmp_path.iterdir())

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.errors import DilocoError, Diverged, SettingError
 from decoupled_diloco.common.net.auth_keys import Key, KeyRing, revoke
-from decoupled_diloco.launcher import restarts
+from decoupled_diloco.launcher import repeated_errors, restarts
 from decoupled_diloco.launcher.child_processes import Tail
 from decoupled_diloco.launcher.command import Command, split_gpus, visible_gpus
 from decoupled_diloco.launcher.hub import REMOTE, key_file
@@ -156,6 +156,15 @@ def test_each_refusal_is_shown_once_while_the_run_lasts(
         wait_for(lambda: shown.extend(supervisor.check_processes(merged=False)), "both copies are given up on")
     assert sorted(line.rpartition(" ")[2] for line in shown if "refused: " in line) == expected
     assert all("refused: " in supervisor.folder.stderr(name).read_text() for name in supervisor.learners)
+
+
+def test_a_warning_that_another_copy_gave_long_ago_is_shown_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    repeated = repeated_errors.RepeatedErrors()
+    line = "12:00:00 warning: the link is slow"
+    assert repeated.without_repetition(line, "learner-1") == "warning: the link is slow"
+    assert not repeated.without_repetition(line, "learner-2")
+    monkeypatch.setattr(repeated_errors, "SAME_NOTICE_SECONDS", 0.0)
+    assert repeated.without_repetition(line, "learner-2") == "warning: the link is slow"
 
 
 def test_a_warning_of_several_copies_is_shown_once(start: Start, tmp_path: Path) -> None:

@@ -203,6 +203,22 @@ def test_a_stream_is_checked_too(name: str) -> None:
     assert set(script.sizes["a"][15:]) == {BATCH}
 
 
+def test_class_weights_are_found_in_any_backward_pass_and_when_offloaded() -> None:
+    def loss(features: Tensor, rows: Tensor) -> Tensor:
+        with torch.autograd.graph.save_on_cpu():
+            weighted(features, rows).backward(retain_graph=True)  # type: ignore[no-untyped-call]
+        return plain(features, rows)
+
+    assert Script(2, loss).finish() == "class_weights"
+
+
+def test_a_late_learner_gets_an_equal_share_after_its_whole_batches() -> None:
+    script = Script(1, plain)
+    script.add("late", at=20)
+    assert script.finish("a") == "rows"
+    assert set(script.sizes["late"][40:-2]) == {BATCH // 2}
+
+
 def test_a_short_job_in_steps_keeps_them_on_whole_batches() -> None:
     script = Script(2, two_towers)
     script.job = Job(steps=200, dataset_size=STEPS * BATCH, batch_size=BATCH)
