@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
+from ...common.data.ranges import size_of
 from ...common.errors import SettingError
 from ...common.tensors.flat_vectors import copy_all, new_vector, views
 from ...common.tensors.fragments import Fragment, Layout, Plan, TensorSpan, TensorSpec
@@ -33,7 +34,7 @@ class Shard(NamedTuple):
 
     @property
     def shape(self) -> tuple[int, ...]:
-        return tuple(map(_length, self.ranges))
+        return tuple(map(size_of, self.ranges))
 
     def blocks(self, rows: range | None = None) -> Iterator[tuple[tuple[slice, ...], tuple[slice, ...]]]:
         """Yield each rectangular block of the shard, as its index in the whole tensor and its index in the shard.
@@ -42,7 +43,7 @@ class Shard(NamedTuple):
         """
         ranges = self.ranges if rows is None else (_within(self.ranges[0], rows), *self.ranges[1:])
         whole = [[slice(*pair) for pair in each] for each in ranges]
-        local = [[slice(_length(each[:i]), _length(each[: i + 1])) for i in range(len(each))] for each in ranges]
+        local = [[slice(size_of(each[:i]), size_of(each[: i + 1])) for i in range(len(each))] for each in ranges]
         return zip(product(*whole), product(*local), strict=True)
 
 
@@ -114,7 +115,7 @@ def held_ranges(length: int, cuts: Sequence[Cut]) -> Ranges:
 
 def _chunk(ranges: Ranges, chunks: int, index: int) -> Ranges:
     """Split the indices in `ranges` into `chunks` parts, as torch.chunk does, and return the part at `index`."""
-    length = -(-_length(ranges) // chunks)
+    length = -(-size_of(ranges) // chunks)
     skipped = index * length
     found = []
     for start, stop in ranges:
@@ -127,10 +128,6 @@ def _within(ranges: Ranges, rows: range) -> Ranges:
     """Return the indices that are in `rows`, relative to its start."""
     clipped = ((max(start, rows.start), min(stop, rows.stop)) for start, stop in ranges)
     return tuple((start - rows.start, stop - rows.start) for start, stop in clipped if start < stop)
-
-
-def _length(ranges: Ranges) -> int:
-    return sum(stop - start for start, stop in ranges)
 
 
 def is_strided(tensor: Tensor) -> bool:
@@ -177,7 +174,7 @@ def local_fragment(fragment: Fragment, shards: Shards) -> Fragment:
     for span in fragment.spans:
         rows = span.rows
         if rows is not None and (shard := shards.get(span.tensor.name)) is not None:
-            rows = range(*(_length(_within(shard.ranges[0], range(end))) for end in (rows.start, rows.stop)))
+            rows = range(*(size_of(_within(shard.ranges[0], range(end))) for end in (rows.start, rows.stop)))
         offset = spans[-1].stop if spans else 0
         spans.append(TensorSpan(tensor=_local(span.tensor, shards), offset=offset, rows=rows))
     return Fragment(fragment.index, tuple(spans), spans[-1].stop)
