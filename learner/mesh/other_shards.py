@@ -197,7 +197,7 @@ class OtherShards:
         for vector, part in zip(vectors, own, strict=True):
             write_shard(fragment, self._own, part, vector)
         for stream, shards in zip(self._in_turn(), self._others, strict=True):
-            if is_needed(fragment, shards, is_rank_zero=False):
+            if is_needed(fragment, shards):
                 part = new_vector(local_fragment(fragment, shards).length, vectors[0].dtype)
                 for vector in vectors:
                     stream.receive_tensor(part)

@@ -64,7 +64,7 @@ class ShardKeeper:
 
     def sends(self, fragment: int) -> bool:
         """Return whether rank 0 needs this rank's part of a fragment, rather than a replica from a different rank."""
-        return is_needed(self.plan.fragments[fragment], self._shards, is_rank_zero=False)
+        return is_needed(self.plan.fragments[fragment], self._shards)
 
     def end(self, timeout_seconds: float) -> None:
         """Wait up to `timeout_seconds` for rank 0 to finish its requests, then close the stream."""
@@ -187,6 +187,6 @@ class ShardKeeper:
 
     def _send(self, fragment: Fragment, *parts: Callable[[], Tensor]) -> None:
         """Compute and send this rank's `parts` of a fragment to rank 0, unless they only replicate another rank's."""
-        if is_needed(fragment, self._shards, is_rank_zero=False):
+        if is_needed(fragment, self._shards):
             for part in parts:
                 self._stream.send_tensor(part())

@@ -215,10 +215,10 @@ def write_shard(fragment: Fragment, shards: Shards, part: Tensor, vector: Tensor
     copy_all(*_pieces(fragment, shards, vector, part))
 
 
-def is_needed(fragment: Fragment, shards: Shards, *, is_rank_zero: bool) -> bool:
-    """Return whether this process's part is needed to assemble the whole fragment; False if it is only a replica."""
+def is_needed(fragment: Fragment, shards: Shards) -> bool:
+    """Return whether rank 0 needs another rank's `shards` to assemble the whole fragment; False for mere replicas."""
     return any(
-        is_rank_zero if (shard := shards.get(span.tensor.name)) is None else shard.is_source and 0 not in shard.shape
+        (shard := shards.get(span.tensor.name)) is not None and shard.is_source and 0 not in shard.shape
         for span in fragment.spans
     )
 
