@@ -252,12 +252,9 @@ def _to_terminal(line: str) -> None:
 class Repeats:
     """Schedules the reports of a persistent condition, with exponential backoff."""
 
-    def __init__(
-        self, first_seconds: float, longest_seconds: float = LONGEST_SECONDS, *, due_at: float = -math.inf
-    ) -> None:
-        """Schedule the first report for `due_at`. Intervals then double from `first_seconds` to `longest_seconds`."""
+    def __init__(self, first_seconds: float, *, due_at: float = -math.inf) -> None:
+        """Schedule the first report for `due_at`. Intervals then double from `first_seconds` to LONGEST_SECONDS."""
         self._first = first_seconds
-        self._longest = longest_seconds
         self._pause = first_seconds
         self._due_at = due_at
 
@@ -271,7 +268,7 @@ class Repeats:
         if now >= self._due_at + self._pause:
             self._pause = self._first
         self._due_at = now + self._pause
-        self._pause = min(2 * self._pause, self._longest)
+        self._pause = min(2 * self._pause, LONGEST_SECONDS)
         return True
 
 

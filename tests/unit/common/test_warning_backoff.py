@@ -34,9 +34,9 @@ def test_a_very_long_silence_is_still_said_from_time_to_time() -> None:
 
 
 def test_what_continues_is_reported_at_once_then_after_pauses_that_double_up_to_the_longest() -> None:
-    repeats = Repeats(1.0, 16.0)
-    told = [t / 4 for t in range(4 * 100) if repeats.due(t / 4)]
-    assert told == [0, 1, 3, 7, 15, 31, 47, 63, 79, 95]
+    repeats = Repeats(100.0)
+    told = [t for t in range(3000) if repeats.due(float(t))]
+    assert told == [0, 100, 300, 700, 1300, 1900, 2500]
 
 
 def test_what_was_absent_for_a_whole_pause_is_reported_as_new() -> None:
