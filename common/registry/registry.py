@@ -59,11 +59,6 @@ class Registry:
             self._writer = RegistryWriter(url, self._keys, self._snapshot, self.event, log)
             self._writer.start()
 
-    @property
-    def healthy(self) -> bool:
-        """Whether the last write reached Redis. Always True if the run uses no Redis."""
-        return self._writer is None or (self._writer.connected and self._writer.is_alive())
-
     def publish_run(self, **fields: Value) -> None:
         """Update these metrics of the run, and keep the others. None and non-finite numbers become empty."""
         self._put(self._keys.metrics, fields)

@@ -16,6 +16,12 @@ from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 KEYS = RedisKeys("run")
 
 
+def is_healthy(registry: Registry) -> bool:
+    """Whether the registry's last write reached Redis, and its thread still runs."""
+    writer = registry._writer
+    return writer is not None and writer.connected and writer.is_alive()
+
+
 class RegistryAndRedis:
     """A store, a registry that writes to it, and the lines that it logged."""
 

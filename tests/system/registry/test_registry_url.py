@@ -21,7 +21,7 @@ from decoupled_diloco.common.registry.client import check_redis, redis_advice
 from decoupled_diloco.common.registry.registry import Registry, list_runs, read_status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from facts import assert_mentions, raises_with
-from registry_and_redis import RegistryAndRedis, logger_into
+from registry_and_redis import RegistryAndRedis, is_healthy, logger_into
 from stores import TlsFront
 from waiting import wait_for
 
@@ -205,7 +205,7 @@ def test_a_user_who_may_not_write_is_reported(guarded: EmbeddedRedis) -> None:
     wait_for(lambda: lines, "the refusal is told")
     registry.close()
     assert "lacks a permission" in lines[0]["reason"]
-    assert not registry.healthy
+    assert not is_healthy(registry)
 
 
 def test_the_rights_that_the_page_names_are_enough(guarded: EmbeddedRedis) -> None:
@@ -338,7 +338,7 @@ def test_a_full_store_is_reported(pair: RegistryAndRedis) -> None:
     wait_for(lambda: pair.logged("registry_lost"), "the refusal is told")
     assert "returned an error" in pair.logged("registry_lost")[0]["reason"]
     pair.client.config_set("maxmemory", 0)
-    wait_for(lambda: pair.registry.healthy, "it heals")
+    wait_for(lambda: is_healthy(pair.registry), "it heals")
 
 
 def test_importing_the_registry_loads_no_torch() -> None:

@@ -14,7 +14,7 @@ from decoupled_diloco.common.registry.keys import RedisKeys
 from decoupled_diloco.common.registry.registry import KEPT_EVENTS, Registry, list_runs, read_status
 from decoupled_diloco.common.registry.writer import STREAM_EVENTS
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
-from registry_and_redis import KEYS, RegistryAndRedis, logger_into
+from registry_and_redis import KEYS, RegistryAndRedis, is_healthy, logger_into
 from waiting import wait_for
 
 
@@ -31,7 +31,7 @@ def test_everything_published_can_be_read_as_plain_text(full_pair: RegistryAndRe
     assert abs(float(event.pop("at")) - time.time()) < 60
     assert event == {"kind": "joined", "learner": "a", "incarnation": "3"}
     assert {client.type(key) for key in client.scan_iter()} == {"hash", "zset", "stream", "string"}
-    assert full_pair.registry.healthy
+    assert is_healthy(full_pair.registry)
     assert full_pair.lines == []
 
 
@@ -162,12 +162,12 @@ def test_a_single_deleted_key_comes_back(full_pair: RegistryAndRedis, key: str) 
 def test_a_restarted_store_is_whole_again(full_pair: RegistryAndRedis) -> None:
     before = full_pair.seen()
     full_pair.store.stop()
-    wait_for(lambda: not full_pair.registry.healthy, "the outage is seen")
+    wait_for(lambda: not is_healthy(full_pair.registry), "the outage is seen")
     full_pair.registry.event("lost", learner="b")
     full_pair.store.start()
     before["events"].append("lost")
     wait_for(lambda: full_pair.seen() == before, "everything is back")
-    wait_for(lambda: full_pair.registry.healthy, "it says so")
+    wait_for(lambda: is_healthy(full_pair.registry), "it says so")
     assert len(full_pair.logged("registry_lost")) == 1
     assert len(full_pair.logged("registry_back")) == 1
     full_pair.store.stop()
@@ -213,7 +213,7 @@ def test_after_a_frost_nothing_goes_back_and_no_event_comes_twice(pair: Registry
 
     watcher = threading.Thread(target=watch, daemon=True)
     pair.registry.publish_run(step=1)
-    wait_for(lambda: pair.registry.healthy, "the registry is connected")
+    wait_for(lambda: is_healthy(pair.registry), "the registry is connected")
     watcher.start()
     pair.freeze()
     for fragment in range(fragments):
@@ -284,7 +284,7 @@ def test_a_key_of_another_type_is_reported_and_the_rest_continues(full_pair: Reg
     assert f"redis-cli DEL {KEYS.metrics}" in full_pair.logged("registry_lost")[0]["reason"]
     wait_for(lambda: full_pair.client.hget(KEYS.fragment(0), "version") == "99", "other keys are written")
     full_pair.client.delete(KEYS.metrics)
-    wait_for(lambda: full_pair.registry.healthy, "it heals when the key is gone")
+    wait_for(lambda: is_healthy(full_pair.registry), "it heals when the key is gone")
     assert full_pair.kinds().count("joined") == 1
 
 
@@ -315,5 +315,4 @@ def test_without_a_url_every_method_does_nothing() -> None:
     registry.forget_learner("a")
     assert registry.stored_term() == 0
     assert registry.stored_versions() == {}
-    assert registry.healthy
     registry.close()
