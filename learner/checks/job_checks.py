@@ -45,10 +45,7 @@ _REMEDIES: dict[LimitReason, str] = {
 _HELPED_BY_ACCUMULATION = ("loader", "skipped_batches")
 MIN_SAVING = 0.2
 """If dividing the rows saves less than this fraction of a step's time, the user is told."""
-_NO_SAVING = (
-    "dividing the batch saves little time ({divided:.3g} ms per step instead of {whole:.3g}); to finish sooner, pass "
-    "--divide steps or use a larger batch"
-)
+_NO_SAVING = "dividing the batch saves little time ({:.3g} ms per step instead of {:.3g}); to finish sooner, {}"
 _MISCOUNTED = (
     "the job implies {:.4g} rows per step, but the loader draws a very different number, so the run's length and its "
     "passes are wrong; the job's batch_size must be the rows of one optimizer step, over all ranks and micro-batches"
@@ -94,7 +91,8 @@ class JobCheck:
         if self._checks_saving and (divided_seconds := timer.divided_step_seconds):
             self._checks_saving = False
             if 0 < (1 - MIN_SAVING) * timer.whole_step_seconds < divided_seconds and not work.finding:
-                message = _NO_SAVING.format(divided=1e3 * divided_seconds, whole=1e3 * timer.whole_step_seconds)
+                remedy = "use a larger batch" if job.keeps_steps else "pass --divide steps or use a larger batch"
+                message = _NO_SAVING.format(1e3 * divided_seconds, 1e3 * timer.whole_step_seconds, remedy)
                 self._warnings.warn("dividing_saves_no_time", message)
         if self._checks_rate:
             self._checks_rate = False
