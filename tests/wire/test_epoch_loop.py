@@ -509,12 +509,12 @@ def test_a_stream_is_refused_before_joining() -> None:
         script.join(None, address="tcp://127.0.0.1:9")
 
 
-def test_the_plan_points_to_steps_if_the_micro_batches_are_too_small(run: SyncerRun) -> None:
+def test_the_plan_says_if_the_micro_batches_are_too_small(run: SyncerRun) -> None:
     script = Script(batch=8, layer=nn.BatchNorm1d)
     with script.join(run, accumulation=2, epochs=1) as loop:
         for _ in loop:
             script.train(accumulation=2)
     progress = run.rounds.scheduler.progress
     assert progress is not None
-    assert "session.steps()" in progress.job.describe(2)
+    assert "micro-batches are too small" in progress.job.describe(2)
     assert progress.job.global_steps(2) == 3

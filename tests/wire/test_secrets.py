@@ -104,7 +104,8 @@ def test_a_missing_key_file_is_named(path: str, capsys: pytest.CaptureFixture[st
 
 def test_the_settings_are_logged_without_the_key(capsys: pytest.CaptureFixture[str]) -> None:
     key = replace(KEY, secret=f"00000{SECRET * 5}").text()
-    assert "settings" in error_of(capsys, "learner", "--key", key, "--broker", NOWHERE, "--join-timeout", "0.1")
+    options = ["--key", key, "--broker", NOWHERE, "--join-timeout", "0.1"]
+    assert "settings" in error_of(capsys, "--verbose", "learner", *options)
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,8 @@ def learners(place: Path, monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[
     monkeypatch.syspath_prepend(EXAMPLES)
     monkeypatch.chdir(place)
     found: dict[str, dict[str, Any]] = {}
-    settings: dict[str, Any] = {"steps": 24, "sync_every": 12, "fragments": 0, "grace_seconds": 10}
+    # The gradient scaler of --f16 skips its first steps, and the others must not finish the run in that time.
+    settings: dict[str, Any] = {"steps": 96, "sync_every": 12, "fragments": 0, "grace_seconds": 10}
     with logged(place) as events, syncer_run(place, quorum=len(names), **settings) as run:
         monkeypatch.setenv("DILOCO_BROKER", run.address)
         for name in names:

@@ -141,7 +141,12 @@ def test_a_script_that_smaller_batches_change_gets_whole_ones_and_a_later_decay(
         assert sum(rows < BATCH for rows in sizes) <= 5
         assert len(sizes) == pytest.approx(STEPS / 2, rel=0.05)
     assert script.highest_rate_at_half > 0.9
-    assert len(events("fewer_steps")) == 2
+    remedies = {
+        "class_weights": 'reduction="none"',
+        "skipped_batches": "drop_last",
+        "in_batch_classes": "fewer learners",
+    }
+    assert [remedies[finding] in event["message"] for event in events("fewer_steps")] == [True, True]
     assert replay_decisions(read_tape(tmp_path / "tape")).complete
 
 

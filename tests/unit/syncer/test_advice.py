@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.printable import NAMES
 from decoupled_diloco.common.run.metrics import LOST_CAUSES, TEXTS, LearnerMetrics, RunMetrics
-from decoupled_diloco.launcher.final_report import show_summary
+from decoupled_diloco.launcher.final_report import show_summary, show_warnings
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import RunStatus
 from decoupled_diloco.monitor.watch import PlainDisplay, line, table
@@ -113,7 +113,7 @@ def test_a_fifth_of_lost_work_is_harmful_whatever_its_causes() -> None:
 def test_the_final_summary_says_who_was_lost_and_when(capsys: pytest.CaptureFixture[str]) -> None:
     learners = [learner("far", state="lost", loss_step=630), learner("near", state="left", loss_step=900)]
     stored = [LearnerMetrics.read(each.lasting()) for each in learners]
-    show_summary(RunStatus(metrics=replace(RUN, state="finished"), learners=stored, faults=0), PlainConsole())
+    show_warnings(RunStatus(metrics=replace(RUN, state="finished"), learners=stored, faults=0), PlainConsole())
     assert "faults lost far at step 630" in [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
 
 
@@ -121,7 +121,9 @@ def test_the_final_summary_says_why_work_was_lost(capsys: pytest.CaptureFixture[
     run = replace(RUN, state="finished", tokens_lost=300, tokens_lost_late=300)
     far = learner("far", state="left", merged_share=0.1, recent_merged_share=0.1, upload_seconds=80.0)
     stored = RunMetrics.read(run.lasting()), [LearnerMetrics.read(far.lasting())]
-    show_summary(RunStatus(metrics=stored[0], learners=stored[1]), PlainConsole())
+    status = RunStatus(metrics=stored[0], learners=stored[1])
+    show_summary(status, PlainConsole(), is_verbose=False)
+    show_warnings(status, PlainConsole())
     output = " ".join(capsys.readouterr().out.split())
     main_loss, work_lost = advise(*stored)
     assert main_loss.message in output
