@@ -188,7 +188,7 @@ def describe_differing_evaluations(logged: Sequence[Mapping[str, Any]]) -> str:
     listed = first_names([f"{learner} has {loss:.4g}" for learner, loss in sorted(losses.items())])
     return (
         f"{name} differs between the learners at step {step} ({listed}). The run's {name} mixes their values, and so "
-        "does any advice that is based on it; judge each site by its own, and read the learners' last warnings"
+        "does any advice that is based on it; judge each learner by its own, and read their last warnings"
     )
 
 

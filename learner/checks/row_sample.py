@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Subset, TensorDataset
+from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorDataset
 
 from ...common.log import get_logger
 from ...common.net.messages import SAMPLED_COLUMNS, SAMPLED_ROWS, RowSample
@@ -67,6 +67,9 @@ def sample_rows(dataset: Any, loader: Any = None) -> RowSample | None:
     columns: list[tuple[str, tuple[float | None, ...]]] = []
     if type(dataset) is Subset:  # this reveals an unseeded random_split() even if every column is augmented
         columns.append(("the subset's indices", tuple(_fingerprint(dataset.indices[index]) for index in indices)))
+    if isinstance(sampler := getattr(loader, "sampler", None), SubsetRandomSampler) and len(sampler):
+        chosen = (sampler.indices[index % len(sampler)] for index in indices)  # the other common way to split a dataset
+        columns.append(("the sampler's indices", tuple(map(_fingerprint, chosen))))
     for name in sorted({name for row in rows for name in row}):
         values = tuple(row.get(name) for row in rows)
         is_repeatable = values[:SAMPLED_ROWS] == values[SAMPLED_ROWS:]  # otherwise it is randomly augmented

@@ -58,7 +58,8 @@ class RowCheck:
         is_certain = are_tables and (is_relabeled or (shares_job and not matching))
         other = peers[0].name if peers else self.holders[0][0]
         names = member.name, "its previous process" if other == member.name else other
-        message = (_LABELS if matching else _ROWS).format(*names, ", ".join(differing[:3])) + _PRIVATE
+        is_other_split = not (matching and differing[0].startswith("row"))  # a sample lists any indices first
+        message = (_ROWS if is_other_split else _LABELS).format(*names, ", ".join(differing[:3])) + _PRIVATE
 
         # The first learner of `diloco up` saves to the user's output directory, so it must not lose a race to report.
         has_priority = member.name == FIRST_LEARNER and all(member.joined_at <= each.joined_at for each in peers)

@@ -14,10 +14,7 @@ _REPEATED = (
     "the data has ended before the run, so the learners train on some rows again; unless you intend several passes, "
     "use more data or fewer steps"
 )
-_WHOLE_BATCHES = (
-    "the run has stopped dividing rows, because {}; learners now train on whole micro-batches, and take fewer steps if "
-    "there are too few of those"
-)
+_WHOLE_BATCHES = "the run has stopped dividing rows, because {}; each of {} learners now takes about {} steps"
 
 
 class DataNotices:
@@ -35,8 +32,11 @@ class DataNotices:
         has_planned_passes = rounds.shared is not None and rounds.shared.job.has_epochs and rounds.shared.job.epochs > 1
         if counts.repeated_rows > NOTABLE_SHARE * counts.rows and not has_planned_passes:
             found["data_repeated"] = _REPEATED
-        if rounds.shared is not None and (reason := rounds.shared.job.row_limit.reason) in get_args(Finding):
-            found["whole_batches"] = _WHOLE_BATCHES.format(LIMIT_REASONS[reason])
+        job = rounds.shared.job if rounds.shared else None
+        if job is not None and job.row_limit.reason in get_args(Finding) and "whole_batches" not in self._announced:
+            learners = max(2, len(rounds.members.live()))
+            why = LIMIT_REASONS[job.row_limit.reason]
+            found["whole_batches"] = _WHOLE_BATCHES.format(why, learners, job.global_steps(learners))
         due = [(kind, message) for kind, message in found.items() if message != self._announced.get(kind)]
         self._announced |= found
         return due

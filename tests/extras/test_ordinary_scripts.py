@@ -38,6 +38,7 @@ def up(folder: Path, api: str, habit: str, *options: str) -> tuple[str, list[dic
 def test_a_script_that_needs_whole_batches_gets_them(tmp_path: Path, api: str, habit: str, reason: str) -> None:
     output, records = up(tmp_path, api, habit)
     assert output.count(f"the run has stopped dividing rows, because {reason}") == 1
+    assert "each of 2 learners now takes about 180 steps" in output
     for record in records:
         assert set(record["sizes"][40:]) == {BATCH}
 

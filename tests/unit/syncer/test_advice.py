@@ -113,7 +113,7 @@ def test_a_fifth_of_lost_work_is_harmful_whatever_its_causes() -> None:
 def test_the_final_summary_says_who_was_lost_and_when(capsys: pytest.CaptureFixture[str]) -> None:
     learners = [learner("far", state="lost", loss_step=630), learner("near", state="left", loss_step=900)]
     stored = [LearnerMetrics.read(each.lasting()) for each in learners]
-    show_warnings(RunStatus(metrics=replace(RUN, state="finished"), learners=stored, faults=0), PlainConsole())
+    show_summary(RunStatus(metrics=replace(RUN, state="finished"), learners=stored, faults=0), PlainConsole())
     assert "faults lost far at step 630" in [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
 
 

@@ -14,7 +14,7 @@ import torch
 from decoupled_diloco.learner.checks.row_sample import sample_rows
 from decoupled_diloco.syncer.protocol.row_check import RowCheck
 from decoupled_diloco.syncer.rounds.membership import Member, Membership
-from torch.utils.data import Dataset, TensorDataset, random_split
+from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, TensorDataset, random_split
 
 ROWS = 200
 _generator = torch.Generator().manual_seed(0)
@@ -95,6 +95,19 @@ def test_a_certain_difference_is_refused(dataset: Callable[[int], Any]) -> None:
 @pytest.mark.parametrize("dataset", UNCERTAIN.values(), ids=UNCERTAIN)
 def test_any_other_difference_is_a_warning(dataset: Callable[[int], Any]) -> None:
     assert refusals(dataset) == []
+
+
+@pytest.mark.parametrize("second_seed", [0, 1])
+def test_an_unseeded_split_by_samplers_is_a_warning(second_seed: int) -> None:
+    check, members = RowCheck(), Membership()
+    dataset = TensorDataset(IDS, LABELS)
+    for name, seed in (("a", 0), ("b", second_seed)):
+        member = members.by_name[name] = Member(name, 1, joined_at=0.0, heard_at=0.0)
+        indices = random.Random(seed).sample(range(ROWS), ROWS // 2)
+        sample = sample_rows(dataset, DataLoader(dataset, sampler=SubsetRandomSampler(indices)))
+        assert sample is not None
+        difference = check.check(member, sample, members, shares_job=True)
+    assert (difference is not None and "validation rows may leak" in difference.message) == bool(second_seed)
 
 
 def test_with_a_length_in_steps_other_rows_may_be_shards_but_other_labels_are_wrong() -> None:
