@@ -13,6 +13,7 @@ that takes effect without the syncer.
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from ...common.data.plan import Finding
@@ -63,7 +64,7 @@ class BatchCheck:
         self._step_losses: list[CrossEntropy] | None = None
         """Those of the current step, or None if it has not had a backward pass."""
         self._is_batch_whole = True
-        self._unstepped_batches = 0
+        self._unstepped_batches: float = 0
         """The divided batches that the script has taken since the optimizer's last step."""
         self._can_inspect = True
         self._watch: BackwardWatch | None = BackwardWatch(self._read_graph)
@@ -103,10 +104,11 @@ class BatchCheck:
         steps = SKIPPED_STEPS if self._step_losses is None else SCALER_SKIPPED_STEPS
         return not self._divided_losses and self._unstepped_batches >= steps * self._accumulation
 
-    def count_batch(self, *, is_whole: bool) -> None:
-        """Record that the script has taken a batch."""
+    def count_batch(self, *, is_whole: bool, ends_epoch: bool = False) -> None:
+        """Record that the script has taken a batch. If it `ends_epoch` without a step, it skips all the others too."""
         self._is_batch_whole = is_whole
-        self._unstepped_batches += not is_whole
+        if not is_whole:
+            self._unstepped_batches += math.inf if ends_epoch else 1
         # Without a whole step before them, the script may be skipping to its place in the epoch.
         if self._whole_steps and self._is_skipping:
             self._work.finding = "skipped_batches"

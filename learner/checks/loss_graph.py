@@ -15,6 +15,8 @@ from torch import Tensor
 
 MEAN_REDUCTION = 1
 """The number by which autograd stores `reduction="mean"`."""
+MIN_WEIGHT_RATIO = 1.5
+"""Class weights that differ by less hardly change with the batch, so keeping it whole would cost more than it saves."""
 _patching = threading.Lock()
 
 
@@ -35,7 +37,8 @@ def cross_entropies(outputs: Tensor | Sequence[Tensor]) -> list[CrossEntropy]:
     losses = [node for node in nodes if node.name().startswith("NllLoss")]
     found = []
     for node in losses:
-        rows, classes, *_ = _input_shape(node)
+        shape = _input_shape(node)
+        rows, classes, *_ = shape if len(shape) > 1 else [1, *shape]
         found.append(CrossEntropy(rows, classes, _hash_targets(node), _is_weighted_mean(node)))
     inputs_of_losses = {node.next_functions[0][0] for node in losses}
     for node in nodes:
@@ -125,4 +128,5 @@ def _is_weighted_mean(node: Any) -> bool:
     weights = raw.data if hasattr(raw, "data") else node._saved_weight  # noqa: SLF001
     if not isinstance(weights, Tensor):
         return weights is not None  # a hook has packed them
-    return len(set(weights.tolist()) - {0}) > 1  # a weight of 0 only masks a class, as `ignore_index` does
+    used = set(weights.tolist()) - {0}  # a weight of 0 only masks a class, as `ignore_index` does
+    return bool(used) and max(used) >= MIN_WEIGHT_RATIO * min(used)

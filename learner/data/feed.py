@@ -153,10 +153,10 @@ class Feed:
         for batch in batches if self._link.me.shares_data else ():
             self._hasher.add(batch)
 
-    def note_unstepped(self, batches: int) -> None:
+    def note_unstepped(self, batches: int, *, ends_epoch: bool = False) -> None:
         """Record that the script has taken this many batches without a step, if they are counted only at the step."""
         if self._row_divider is not None:
-            self._row_divider.note_unstepped(batches)
+            self._row_divider.note_unstepped(batches, ends_epoch=ends_epoch)
 
     def end_step(self) -> None:
         """Record an optimizer step, once the learner has the share for its next one."""

@@ -131,21 +131,19 @@ class RowDivider:
         trained = [untrained.popleft() for _ in range(min(batches * self.reads_per_batch, len(untrained)))]
         for batch in trained:
             self.work.sizer.count_micro_batch(batch.rows)
-        for batch in trained[self._iteration.unstepped :: self.reads_per_batch]:
-            self._show_to_check(batch)
+        if self._check is not None:
+            for batch in trained[self._iteration.unstepped :: self.reads_per_batch]:
+                self._check.count_batch(is_whole=batch.rows is None)
         self._iteration.unstepped = 0
         if trained and trained[-1].positions is not None:
             self.work.complete_all_but(sum(batch.positions or 0 for batch in untrained))
 
-    def note_unstepped(self, batches: int) -> None:
+    def note_unstepped(self, batches: int, *, ends_epoch: bool) -> None:
         """Record that the script has taken `batches` batches, which have not been counted, without a step."""
-        if batches <= len(self._iteration.untrained):
-            self._show_to_check(self._iteration.untrained[batches - 1])
+        untrained = self._iteration.untrained
+        if self._check is not None and batches <= len(untrained):
+            self._check.count_batch(is_whole=untrained[batches - 1].rows is None, ends_epoch=ends_epoch)
             self._iteration.unstepped = batches
-
-    def _show_to_check(self, batch: _Batch) -> None:
-        if self._check is not None:
-            self._check.count_batch(is_whole=batch.rows is None)
 
 
 # --- map-style datasets ----------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.extras, pytest.mark.timeout(600)]
 
 SCRIPT = Path(__file__).parents[1] / "support" / "ordinary_script.py"
 BATCH = 16
+JOB_ROWS = 6 * 60 * BATCH
 
 
 def up(folder: Path, api: str, habit: str, *options: str) -> tuple[str, list[dict[str, Any]]]:
@@ -32,6 +33,7 @@ def up(folder: Path, api: str, habit: str, *options: str) -> tuple[str, list[dic
         ("huggingface", "negatives", "the loss compares the rows of a batch"),
         ("lightning", "skip", "the script skips smaller batches"),
         ("epochs", "skip", "the script skips smaller batches"),
+        ("epochs", "break", "the script skips smaller batches"),
         ("epochs", "negatives", "the loss compares the rows of a batch"),
     ],
 )
@@ -41,6 +43,7 @@ def test_a_script_that_needs_whole_batches_gets_them(tmp_path: Path, api: str, h
     assert "each of 2 learners now takes about 180 steps" in output
     for record in records:
         assert set(record["sizes"][40:]) == {BATCH}
+    assert sum(sum(record["sizes"]) for record in records) >= 0.9 * JOB_ROWS
 
 
 @pytest.mark.parametrize("api", ["huggingface", "lightning", "epochs"])

@@ -46,7 +46,7 @@ class Classifier(nn.Module):
 
 
 def is_skipped(batch: dict[str, Tensor]) -> bool:
-    return HABIT == "skip" and len(batch["inputs"]) < BATCH
+    return HABIT in ("skip", "break") and len(batch["inputs"]) < BATCH
 
 
 def train_with_huggingface(model: Classifier) -> None:
@@ -96,6 +96,8 @@ def train_with_epochs(model: Classifier) -> None:
                     optimizer.zero_grad()
                     model(**batch)["loss"].backward()
                     optimizer.step()
+                elif HABIT == "break":
+                    break
             with torch.no_grad():
                 model(**torch.utils.data.default_collate(ROWS))
 

@@ -75,6 +75,8 @@ ORDINARY: dict[str, Loss] = {
     "regression": lambda features, _: features.square().mean(),
     "class weights and a plain mean": lambda *batch: weighted(*batch, reduction="none").mean(),
     "weights that only mask a class": partial(weighted, weights=(1, 1, 0)),
+    "nearly equal weights": partial(weighted, weights=(1, 1.1)),
+    "a single row": lambda features, rows: cross_entropy(features[0], rows[0] % 2),
     "question answering": question_answering,
 }
 
@@ -151,9 +153,11 @@ def test_a_script_that_smaller_batches_change_gets_whole_ones_and_a_later_decay(
 
 
 @pytest.mark.parametrize("name", ORDINARY)
-def test_an_ordinary_loss_is_divided(name: str) -> None:
+def test_an_ordinary_loss_is_divided(name: str, tmp_path: Path) -> None:
     script = Script(2, ORDINARY[name])
-    assert script.finish() == "rows"
+    with logged(tmp_path) as events:
+        assert script.finish() == "rows"
+    assert not events("loss_not_checked")
     assert set(script.sizes["a"][10:-2]) == {BATCH // 2}
     assert script.highest_rate_at_half == pytest.approx(0.5, abs=0.02)
 
