@@ -53,6 +53,7 @@ class BatchCheck:
         self._warnings = warnings
         self._work = work
         self._accumulation = accumulation
+        self._whole_batches = 0
         self._whole_steps = 0
         self._watched_steps = 0
         self._whole_losses: list[CrossEntropy] = []
@@ -70,29 +71,32 @@ class BatchCheck:
         self._watch: BackwardWatch | None = BackwardWatch(self._read_graph)
 
     def whole_batches_due(self) -> int:
-        """Return how many of the next batches must be whole.
+        """Return how many of the next batches must be whole. Those that a gradient scaler has skipped count too."""
+        batches_per_step = max(1, self._accumulation // self._work.sizer.accumulation)
+        return max(0, self._wanted_steps() * batches_per_step - self._whole_batches)
+
+    def _wanted_steps(self) -> int:
+        """Return how many of this learner's first steps should have whole batches.
 
         Example: if each of four learners takes one whole batch, they use the rows of four steps, and so lose three. A
         job of 1,000 steps can afford five such batches each. In one of 100, only the first learner takes one.
         """
         work = self._work
         job, _, share, *_ = work.schedule
-        wanted = 1
-        if job is not None and share is not None:
-            lost_steps = 1 / max(share.batch_fraction * work.sizer.accumulation, 1e-6) - 1
-            affordable = int(max(1.0, MAX_LOST_FRACTION * job.steps) / max(lost_steps, 1e-6))
-            if affordable >= MIN_TIMED_STEPS:
-                wanted = min(affordable, MAX_TIMED_STEPS)
-            elif not (affordable or work.schedule.is_first):
-                wanted = 0
-        batches_per_step = max(1, self._accumulation // work.sizer.accumulation)
-        return max(0, wanted - self._whole_steps) * batches_per_step
+        if job is None or share is None:
+            return 1
+        lost_steps = 1 / max(share.batch_fraction * work.sizer.accumulation, 1e-6) - 1
+        affordable = int(max(1.0, MAX_LOST_FRACTION * job.steps) / max(lost_steps, 1e-6))
+        if affordable >= MIN_TIMED_STEPS:
+            return min(affordable, MAX_TIMED_STEPS)
+        return 1 if affordable or work.schedule.is_first else 0
 
     @property
     def is_step_enlarged(self) -> bool:
         """Whether the current step has a whole batch only for the sake of this check."""
         sizer = self._work.sizer
-        return sizer.divides_rows and not sizer.has_divided_rows and self.whole_batches_due() > 0
+        has_divided_rows = sizer.has_divided_rows or bool(self._divided_losses)
+        return sizer.divides_rows and not has_divided_rows and self._whole_steps < self._wanted_steps()
 
     @property
     def needs_whole_batches(self) -> bool:
@@ -107,7 +111,9 @@ class BatchCheck:
     def count_batch(self, *, is_whole: bool, ends_epoch: bool = False) -> None:
         """Record that the script has taken a batch. If it `ends_epoch` without a step, it skips all the others too."""
         self._is_batch_whole = is_whole
-        if not is_whole:
+        if is_whole:
+            self._whole_batches += 1
+        else:
             self._unstepped_batches += math.inf if ends_epoch else 1
         # Without a whole step before them, the script may be skipping to its place in the epoch.
         if self._whole_steps and self._is_skipping:

@@ -45,6 +45,7 @@ HEARTBEAT_FIELDS = (
     "data",
     "batch_share",
     "mean_batch_share",
+    "finding",
 )
 """The fields of a LearnerHeartbeat that the rounds read."""
 

@@ -176,7 +176,7 @@ def test_a_learner_with_a_text_of_its_own_warns_and_trains(run: ManualSyncer, bo
     process.send_signal(signal.SIGHUP)
     told = process.communicate(timeout=60)[1]
     assert process.returncode == 129, told
-    assert "WARNING default_corpus_differs" in told
+    assert "warning: this learner's text differs" in told
     assert [goodbye.reason for goodbye in run.wait_for(Goodbye)][-1] == "left", "its terminal was closed"
 
 

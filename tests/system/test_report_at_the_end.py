@@ -49,7 +49,7 @@ def check_shown(place: Path, process: Process) -> None:
     assert re.search(r"validation loss +\d\.\d+ nats per byte", shown), shown
     assert "trained 12 steps" in shown, shown
     assert_mentions(shown, "200 bytes")
-    assert "metrics.csv" in shown
+    assert_mentions(shown, "model.safetensors", "report.html")
     folder = place / "runs" / "it"
     assert '"state":"finished"' in (folder / "report.html").read_text()
     assert (folder / "metrics.csv").read_text().count("\n") > 1

@@ -26,4 +26,4 @@ def test_a_remote_learner_outlasts_sigterm_but_exits_after_ctrl_c(tmp_path: Path
                 assert resumed.interrupt(START_SECONDS) == 130, resumed.output
             assert learner.wait() == 9, learner.output
     assert "run it was stopped at its hub" in learner.output
-    assert "last_deltas_delivered" in learner.output
+    assert "uploaded this machine's remaining work" in learner.output

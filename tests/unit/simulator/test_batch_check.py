@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -174,6 +175,17 @@ def test_first_steps_that_a_gradient_scaler_skips_do_not_change_the_result(
     script.run.network.at(6, lambda: wrapped.append(torch.autograd.backward is not original))
     assert script.finish() == reason
     assert wrapped == [False]
+
+
+def test_whole_batches_that_a_gradient_scaler_skips_are_not_repeated_in_the_next_epoch() -> None:
+    taken = {}
+    for divide in ("auto", "batch"):
+        script = Script(2, plain, 100, divide=divide)
+        script.job = replace(script.job, epochs=5)
+        script.overflows = 11
+        script.finish()
+        taken[divide] = len(script.sizes["a"])
+    assert taken["auto"] >= 0.98 * taken["batch"] > 450
 
 
 def test_a_compiled_loss_is_reported_as_unchecked(tmp_path: Path) -> None:
