@@ -24,6 +24,7 @@ from decoupled_diloco.common.errors import Refused, SettingError
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.process import outcome
 from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.learner.checks.batch_check import MAX_TIMED_STEPS
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.timing import Progress
 from facts import raises_with
@@ -694,9 +695,11 @@ def test_logging_continues_while_the_syncer_is_down(
         with pytest.raises(InterruptedError):
             script.train(max_steps=-1, num_train_epochs=1000, eval_strategy="no", logging_steps=interval)
         lines = [each["step"] for each in script.trainer.state.log_history if "loss" in each]
-        # The first line comes early, because the whole batches that were prefetched count for both learners.
+        # The first lines come early, because the learner's first batches are whole, and count for both learners.
+        regular = [line for line in lines if line > MAX_TIMED_STEPS]
         assert lines[0] <= interval
-        assert lines == list(range(lines[0], steps + 1, interval))
+        assert regular[0] <= MAX_TIMED_STEPS + interval
+        assert regular == list(range(regular[0], steps + 1, interval))
     else:
         with pytest.raises(InterruptedError):
             script.train(max_steps=-1, max_epochs=1000, log_every_n_steps=interval, logger=pl.loggers.CSVLogger("out"))

@@ -188,6 +188,7 @@ def test_whole_batches_that_a_gradient_scaler_skips_are_not_repeated_in_the_next
     assert taken["auto"] >= 0.98 * taken["batch"] > 450
 
 
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # of the compiler, about an input that is not a leaf
 def test_a_compiled_loss_is_reported_as_unchecked(tmp_path: Path) -> None:
     script = Script(2, torch.compile(two_towers, backend="aot_eager"), 40)
     with logged(tmp_path) as events:
