@@ -314,4 +314,5 @@ def test_training_again_after_an_error_in_an_evaluation_begins_with_the_run_s_we
     with pytest.raises(OSError, match="the disk is gone"):
         adapted.train()
     adapted.train()
-    assert seen.trained == [seen.evaluated[0]] * 2, "nothing was merged"
+    first, second = seen.trained
+    assert first == second != seen.evaluated[0], "nothing was merged, so the first step's update is gone"
