@@ -329,7 +329,8 @@ class _RunLoop(EpochLoop):
             yield self._numbers[self._index]
             self._end_pass()  # the script may still hold its iterator
             self._may_train = False
-            if self._step.batches and not self._has_stepped():  # as after `if len(batch) < BATCH_SIZE: break`
+            has_left_before_step = self._step.batches > 0 and not self._has_stepped()
+            if has_left_before_step:  # as after `if len(batch) < BATCH_SIZE: break`
                 self._training.feed.note_unstepped(self._step.batches, ends_epoch=True)
             self._training.exit_if_preempted()
             if self._index == last:
