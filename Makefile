@@ -27,7 +27,7 @@ WITHOUT_SIMULATIONS := $(addprefix --ignore=,$(SIMULATIONS))
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-simulations test-slow test-slow-smoke check setup test-storage test-throttled test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes upgrade-fixtures clean
+.PHONY: help run test test-fast test-simulations test-slow test-slow-smoke test-faults check setup test-storage test-throttled test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos soak test-wheel pins tapes upgrade-fixtures clean
 
 help:            ## list the common targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "%-17s %s\n", $$1, $$2}'
@@ -60,6 +60,10 @@ test-slow: setup ## run the remaining long tests: faults, insiders, meshes, comm
 # Like test-slow, but only a few end-to-end runs.
 test-slow-smoke: setup
 	$(BIN)/pytest -n 2 -m 'slow and smoke' tests/system
+
+# Like test-slow, but only the tests that kill, freeze and cut off real processes.
+test-faults: setup
+	$(BIN)/pytest $(SHARED) -m slow tests/chaos
 
 check: setup     ## check lint, format, import rules and types
 	$(BIN)/ruff check .

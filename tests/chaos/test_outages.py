@@ -39,7 +39,8 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         assert run.interrupt() == 130, run.output
         wait_until_ended(left)
         names = {row["name"] for row in run.metrics["learners"]}
-        assert names == {"learner-1", "learner-2"} | ({"guest"} if run.events("syncer", "left") else set())
+        assert names - {"guest"} == {"learner-1", "learner-2"}
+        assert ("guest" in names) == any(row["learner"] == "guest" for row in run.events("syncer", "joined"))
 
 
 def join(run: Run, name: str, *, of: str = "a") -> Process:
