@@ -17,7 +17,7 @@ from typing import Any
 
 from rich.table import Table
 
-from ..common.config import OUT_OF_TIME, SLOWEST_LOCAL_BYTES_PER_SECOND, LearnerConfig, check_bounds
+from ..common.config import ENDLESS_STEPS, OUT_OF_TIME, SLOWEST_LOCAL_BYTES_PER_SECOND, LearnerConfig, check_bounds
 from ..common.errors import DilocoError, PeerLost, SettingError
 from ..common.files import write_text
 from ..common.log import get_logger
@@ -60,12 +60,14 @@ _FINISHED_JOIN_SECONDS = 10.0
 def show_outcome(status: RunStatus, folder: RunFolder, console: PlainConsole) -> None:
     """Print what a finished run has trained, in what time, and where its model is."""
     metrics = status.metrics
-    work = f"{metrics.step or 0:,} steps"
-    if metrics.ended_early:
-        work = f"{metrics.step or 0:,} of {metrics.steps_total or 0:,} steps"
-    if metrics.passes is not None:
+    was_cut_short = metrics.ended_early and metrics.steps_total != ENDLESS_STEPS
+    planned = f" of {metrics.steps_total or 0:,}" if was_cut_short else ""
+    work = f"{metrics.step or 0:,}{planned} steps"
+    if start_step := folder.setup().settings.start_step:
+        work = f"from step {start_step:,} to {metrics.step or 0:,}{planned}"
+    elif metrics.passes is not None:
         work += f" ({metrics.passes:.1f} passes over the data)"
-    learners = len(status.learners) + len(status.forgotten)
+    learners = len(status.learners) + (metrics.forgotten_learners or 0)
     outcome = f"trained {work} in {rounded_time(metrics.seconds)}, with {learners} learner{'s' * (learners != 1)}"
     console.print(outcome, style="bold", soft_wrap=True)
     if worth := describe_worth(metrics):
@@ -418,7 +420,9 @@ def show_report(source: RunSource, to: Path | None) -> None:
 
 
 # --- diloco evaluator --report ---------------------------------------------------------------------------------------
-def evaluate_and_report(config: LearnerConfig, data: Path | None, eval_every_seconds: float, device: str = "") -> int:
+def evaluate_and_report(
+    config: LearnerConfig, data: Path | None, eval_every_seconds: float, device: str = "", *, is_verbose: bool = False
+) -> int:
     """Evaluate the run until it ends, then show its results as `diloco up` does; returns the exit code.
 
     A finished run is reported again, even without its syncer. The evaluator's errors propagate, and DilocoError is
@@ -441,7 +445,7 @@ def evaluate_and_report(config: LearnerConfig, data: Path | None, eval_every_sec
                 )
             time.sleep(_POLL_SECONDS)
         evaluate_final_model(folder, data, device)
-        show_results(folder, PlainConsole(), data)
+        show_results(folder, PlainConsole(), data, is_verbose=is_verbose)
         log.info("reported", folder=folder.name)
 
     if folder.is_finished():

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import time
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 
 _NOTICE = re.compile(r"\d\d:\d\d:\d\d ((?:note|warning): .*)")
 """A line of learner/terminal.py."""
-SAME_NOTICE_SECONDS = 60.0
-"""If another copy gives the same note or warning after this long, it has a cause of its own."""
+_MEASUREMENT = re.compile(r"[\d.,]+(?:%| (?:ms|s|min)\b)")
+"""A share or a duration. These differ slightly between the copies, even if a notice has the same cause."""
 
 
 class RepeatedErrors:
@@ -18,21 +18,18 @@ class RepeatedErrors:
     def __init__(self) -> None:
         self._first_names: dict[str, str] = {}
         """The process for which each message was shown."""
-        self._notices: dict[str, tuple[str, float]] = {}
-        """For each note and warning, the process for which it was last shown, and when."""
+        self._notices: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        """For each note and warning, how often each process has given it."""
 
     def without_repetition(self, line: str, name: str) -> str:
-        """Return a line of the script `name`, or '' if it is a note or a warning that another copy has just shown."""
+        """Return a line of the script `name`, or '' if it is a note or a warning that was shown for another copy."""
         notice = _NOTICE.fullmatch(line)
         if notice is None:
             return line
-        kind = re.sub(r"[\d.]+", "", notice[1])  # the copies' measurements differ slightly
-        now = time.monotonic()
-        shown_for, shown_at = self._notices.get(kind, (name, now))
-        if shown_for != name and now - shown_at < SAME_NOTICE_SECONDS:
-            return ""
-        self._notices[kind] = name, now
-        return notice[1]
+        counts = self._notices[_MEASUREMENT.sub("", notice[1])]
+        times_shown = max(counts.values(), default=0)
+        counts[name] += 1
+        return notice[1] if counts[name] > times_shown else ""
 
     def shorten(self, line: str, name: str, errors: Iterable[str]) -> str:
         """Return a line from or about the process `name`, without those of its `errors` that were already shown."""

@@ -26,6 +26,8 @@ _SENTENCES = {
     "broker_changed": "using the address {broker}",
     "reconnecting": "the connection is silent; reconnecting",
     "syncer_heard_again": "the run is reachable again after {seconds:.0f} s",
+    "broker_accepts_again": "the broker accepts this learner again",
+    "state_restored": "restored the checkpoint of step {step}",
     "rejoined": "rejoined the run",
     "last_deltas_delivered": "uploaded this machine's remaining work",
     "waiting_for_final_model": "waiting for the run's final model",

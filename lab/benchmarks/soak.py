@@ -141,9 +141,9 @@ class _Soak:
     def _start(self) -> None:
         options = ["--run", "soak", "--learners", 3, "--steps", 10**8, "--sync-every", 6]
         script = [sys.executable, "-m", f"{__package__}.soak_learner", self._settings.visit_steps]
-        up = self._processes.start_diloco(
-            "up", "up", *options, "--dir", self._folder.path, "--dashboard-port", self._port, "--", *script
-        )
+        options += ["--dir", self._folder.path, "--dashboard-port", self._port]
+        # Only the full summary lists the learners, so only its length could grow with their number.
+        up = self._processes.start_diloco("up", "up", "--verbose", *options, "--", *script)
         self._processes.wait(lambda: self._new_events()["left"], PATIENCE_SECONDS)
         self._pids = {"up": up, "dashboard": _dashboard_pid(up), **self._folder.run_map()["processes"]}
 

@@ -27,11 +27,11 @@ runpy.run_path({str(EXAMPLES / "epochs.py")!r})
 """
 
 
-def up(folder: Path, *options: str, is_verbose: bool = False) -> str:
+def up(folder: Path, *options: str) -> str:
     """Run the example with two learners, and return the output."""
     (folder / "train.py").write_text(SEEDED)
-    arguments = ["up", "--run=it", "--no-dashboard", "--learners=2", f"--broker-port={free_port()}", *options]
-    with Process(folder, *["--verbose"] * is_verbose, *arguments, "--", sys.executable, "train.py") as process:
+    arguments = ["up", "--run=it", "--learners=2", f"--broker-port={free_port()}", *options]
+    with Process(folder, *arguments, "--", sys.executable, "train.py") as process:
         assert process.wait(400) == 0, process.output
     return process.output
 
@@ -68,4 +68,4 @@ def test_overwriting_the_steps_during_merges_ends_with_a_warning(tmp_path: Path)
 
 
 def test_verbose_shows_the_learners_events_and_all_metrics(tmp_path: Path) -> None:
-    assert_mentions(up(tmp_path, is_verbose=True), "learner joined run=it", "synchronizing every", "goodput", "traffic")
+    assert_mentions(up(tmp_path, "--verbose"), "learner joined run=it", "synchronizing every", "goodput", "traffic")

@@ -158,13 +158,20 @@ def test_each_refusal_is_shown_once_while_the_run_lasts(
     assert all("refused: " in supervisor.folder.stderr(name).read_text() for name in supervisor.learners)
 
 
-def test_a_warning_that_another_copy_gave_long_ago_is_shown_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_warning_is_shown_as_often_as_any_one_copy_gives_it() -> None:
     repeated = repeated_errors.RepeatedErrors()
     line = "12:00:00 warning: the link is slow"
     assert repeated.without_repetition(line, "learner-1") == "warning: the link is slow"
     assert not repeated.without_repetition(line, "learner-2")
-    monkeypatch.setattr(repeated_errors, "SAME_NOTICE_SECONDS", 0.0)
     assert repeated.without_repetition(line, "learner-2") == "warning: the link is slow"
+    assert not repeated.without_repetition(line, "learner-1")
+
+
+def test_warnings_about_different_shards_are_both_shown() -> None:
+    repeated = repeated_errors.RepeatedErrors()
+    for name, shard in (("learner-1", 3), ("learner-2", 7)):
+        warning = f"warning: shard {shard} cannot be read (shard_failed shard={shard})"
+        assert repeated.without_repetition(f"12:00:00 {warning}", name) == warning
 
 
 def test_a_warning_of_several_copies_is_shown_once(start: Start, tmp_path: Path) -> None:
@@ -176,14 +183,14 @@ def test_a_warning_of_several_copies_is_shown_once(start: Start, tmp_path: Path)
         "log = get_logger('learner')\n"
         "log.info('joined', learner=sys.argv[1])\n"
         "log.warning('slow', message=f'a step takes {os.getpid()} ms')\n"
-        "log.warning('other', message='only ' + sys.argv[1].replace('1', 'one'), seconds=3)\n"
+        "log.warning('other', message='only ' + sys.argv[1], seconds=3)\n"
         "print('done', flush=True)\n"
         "os.execlp('sleep', 'sleep', '60')\n"
     )
     supervisor, shown = start(syncer_logs("joined") + f"{sys.executable} train.py {{learner}}", learners=2)
     supervise(supervisor, lambda: sum(line.endswith("done") for line in shown) == 2)
     assert sum("warning: a step takes" in line for line in shown) == 1
-    assert "[learner-1] warning: only learner-one (other seconds=3)" in shown
+    assert "[learner-1] warning: only learner-1 (other seconds=3)" in shown
     assert "[learner-2] warning: only learner-2 (other seconds=3)" in shown
     assert not any("joined" in line for line in shown)
     assert all('"event":"joined"' in supervisor.folder.log(name).read_text() for name in supervisor.learners)
