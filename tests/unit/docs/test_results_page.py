@@ -19,7 +19,7 @@ from diloco_lab.experiments.same_job import read_results
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PAGES = [(DOCS / "method" / name).read_text(encoding="utf-8") for name in ("results.md", "departures.md")]
-NOT_SUITES = {"same-job", "fine-tuning", "soak", "without-accumulation", "scaling"}
+NOT_SUITES = {"same-job", "fine-tuning", "soak", "without-accumulation", "scaling", "race-check"}
 NOT_SUITES |= {"race", "torchft", "performance", "pretraining", "thin-uplink", "fast-steps", "fast-steps-0.9.0"}
 PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - NOT_SUITES)
 SECTIONS = [section for page in PAGES for section in page.split("\n## ") if "diloco-lab compare --suite " in section]
