@@ -132,10 +132,10 @@ def _describe_faults(status: RunStatus) -> str:
         for row in status.learners
         if row.state == "lost"
     ]
-    if not lost:
-        return str(status.faults or "")
-    crashes = f"{status.faults} on this machine; " if status.faults else ""
-    return f"{crashes}lost {first_names(lost)}"
+    parts = [f"{status.faults} crash{'es' * (status.faults > 1)} on this machine"] if status.faults else []
+    if lost:
+        parts.append(f"lost {first_names(lost)}")
+    return "; ".join(parts)
 
 
 def show_warnings(status: RunStatus, console: PlainConsole) -> None:

@@ -65,7 +65,7 @@ class _Record:
         if len(self.clips) == self.clips.maxlen and (clip := median_low(self.clips)) < HEAVY_CLIP:
             return (
                 f"the deltas of {name} are {clip_ratio / clip:,.0f} times as large as its peers', so they are clipped "
-                "and count for less; either it or its peers may be misconfigured, so check that all learners have the "
+                "and count for less; unless it has just started with a new optimizer, check that all learners have the "
                 "same learning rate and optimizer, and similar data"
             )
         return ""
