@@ -77,15 +77,13 @@ def _callback_for(trainer: Any, library: str) -> Any:
     if is_automatic and adapter.callback_of(trainer) is None:
         from ..common.log import get_logger  # noqa: PLC0415 - most processes never get here
         from ..learner.open_sessions import open_sessions  # noqa: PLC0415
-        from ..learner.terminal import configure_script_log  # noqa: PLC0415
         from .attach import attach  # noqa: PLC0415
 
-        configure_script_log()
         open_sessions.has_automatic_trainer = True
+        attach(trainer)
         if os.environ.get("RANK", "0") == "0":
             message = f"this {type(trainer).__name__} joins the run automatically"
             get_logger("learner").info("trainer_attached", message=message)
-        attach(trainer)
     return adapter.callback_of(trainer)
 
 

@@ -61,7 +61,6 @@ _REDIS_TO_READ = click.option(
     "--redis",
     help="Redis URL, such as redis://HOST:6379/0. Defaults to the Redis of the local `diloco up`.",
 )
-_VERBOSE_HELP = "Show the learners' log events, and all metrics in the summary."
 _BUILT_IN_ONLY = "applies only to the built-in learner, not to a COMMAND"
 _NEEDS_FOLDER = "applies only to a Hugging Face folder; pass --to FOLDER"
 _RUN_ARGUMENT = click.argument("run", metavar="[RUN]", default="")
@@ -83,7 +82,7 @@ _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=fi
 @click.option(
     "--log-level", default="info", show_default=True, help="Minimum log level: debug, info, warning or error."
 )
-@click.option("--verbose", is_flag=True, help=_VERBOSE_HELP)
+@click.option("--verbose", is_flag=True, help="Show the learners' log events, and all metrics in the summary.")
 @click.pass_context
 def group(context: click.Context, /, parent: int | None, *, supervise: bool, **logging: Any) -> None:
     """Train one model across distant, heterogeneous and unreliable machines.
@@ -108,14 +107,6 @@ def group(context: click.Context, /, parent: int | None, *, supervise: bool, **l
         echo(context.get_help())
 
 
-def _set_verbose(context: click.Context, _option: click.Parameter, is_given: object) -> None:
-    if is_given:
-        context.obj["verbose"] = True
-
-
-_VERBOSE_OPTION = click.option("--verbose", is_flag=True, expose_value=False, callback=_set_verbose, help=_VERBOSE_HELP)
-
-
 def _open_log(context: click.Context, process: str, config: Any, describe: Any = None, **more: Any) -> None:
     """Configure logging, then log the effective settings and which of them came from the environment."""
     from ..common.log import configure, get_logger, use_sentences
@@ -135,14 +126,13 @@ def _open_log(context: click.Context, process: str, config: Any, describe: Any =
 @options_of(SyncerConfig, "max_time", "serve_finished")
 @options_of(ScriptOptions)
 @options_of(UpConfig, leave_out=tuple(ScriptOptions.types()))
-@_VERBOSE_OPTION
 @click.pass_context
 def up(context: click.Context, /, **_options: Any) -> int:
     """Train on this machine, with one process per component.
 
     Starts Redis, the broker, the syncer, the evaluator and the learners, and restarts any that fail. The first Ctrl-C
     merges the learners' work, saves and exits; the second kills everything. With --run NAME, the same command starts
-    the run, continues it after an interruption, and exits with code 0 once it has finished.
+    the run, continues it after an interruption, and exits with code 0 once it has finished. --verbose shows more.
 
     With a COMMAND, each learner runs that command on its own GPUs. A Hugging Face or Lightning Trainer joins the run
     automatically; any other loop calls join_epochs() or join(). {learner} in COMMAND becomes the learner's name.
@@ -237,7 +227,6 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 @click.option(
     "--threads", type=click.IntRange(0), default=0, show_default=True, help="Number of CPU threads. 0 = all cores."
 )
-@_VERBOSE_OPTION
 @click.pass_context
 def learner(context: click.Context, /, command: tuple[str, ...], **options: Any) -> int:
     """Join a run at a broker's address, and train its model.

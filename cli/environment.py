@@ -39,7 +39,15 @@ class EnvironmentCommand(SectionedCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
-            return super().parse_args(ctx, args)
+            return super().parse_args(ctx, list(args))  # click empties the list
+        except click.NoSuchOption as error:
+            # --verbose belongs to `diloco` itself, but users also put it after the command.
+            is_misplaced = error.option_name == "--verbose" and "verbose" in (ctx.obj or {})
+            if not is_misplaced or "--verbose" not in args:
+                raise
+            ctx.obj["verbose"] = True
+            args.remove("--verbose")
+            return EnvironmentCommand.parse_args(self, ctx, args)
         except click.BadParameter as error:
             name = getattr(error.param, "name", None)
             if name and ctx.get_parameter_source(name) is ParameterSource.ENVIRONMENT:

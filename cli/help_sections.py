@@ -32,7 +32,7 @@ COMMON_OPTIONS = {
 """The options that each command's help lists first. Commands that are not named here have no sections."""
 SHORT_HELP = {
     "up": """--via --advertise --host --wait-for --batch-sequences --sequence-length --inner-lr
-        --private-data --divide --sync-every --verbose""",
+        --private-data --divide --sync-every""",
 }
 """These commands' `--help` lists only the common options and those named here. `--help-all` lists every option."""
 OPTIONS = {
@@ -48,7 +48,7 @@ OPTIONS = {
     "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --lease-seconds
         --save-model --keep-serving --serve-finished --join-timeout --orphan-timeout --notice-seconds""",
     "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",
-    "Monitoring and output": "--dashboard --dashboard-port --metrics-address --tensorboard --json --verbose --tape",
+    "Monitoring and output": "--dashboard --dashboard-port --metrics-address --tensorboard --json --tape",
 }
 
 

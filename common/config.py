@@ -140,7 +140,6 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
 """Overrides of the defaults, for Decoupled DiLoCo (arXiv 2604.21428), Streaming DiLoCo (arXiv 2501.18512) and DiLoCo
 (arXiv 2311.08105). The first paper gives no values for the outer optimizer, so they are DiLoCo's.
 docs/method/departures.md lists the remaining differences."""
-FINE_TUNING_PAGE = "`diloco docs fine-tuning`"
 ENV_PREFIX = "DILOCO_"
 RESTART_VARIABLE = "DECOUPLED_DILOCO_RESTARTED"
 """Set by `diloco up` for a copy of the command that continues a run, and may find its own earlier files."""
@@ -480,7 +479,7 @@ class TaskSettings(Settings):
             raise SettingError(
                 f"{run} was started with --model, which this version no longer trains. Export its weights on the hub "
                 f"with `{export}`, and continue with `diloco up -- trl sft --model_name_or_path exported ...`; see "
-                f"{FINE_TUNING_PAGE}"
+                "`diloco docs fine-tuning`"
             )
 
 

@@ -20,20 +20,14 @@ from ..common.process.signals import stop_exit_code
 from ..common.process.stdio import deliver, make_stdout_expendable
 from ..common.registry.client import redis_advice
 from ..common.registry.keys import RedisKeys
-from ..common.run.folder import display_path
+from ..common.run.folder import all_runs, display_path
 from ..common.run.metrics import RunMetrics
 from ..monitor.console_without_markup import PlainConsole
 from ..monitor.dashboard.report import write_report
 from ..monitor.read_status import RunSource, RunStatus, read_summary
 from ..monitor.watch import Display, open_display
 from .dashboard import Dashboard
-from .final_report import (
-    evaluate_final_model,
-    save_report,
-    show_results,
-    show_verdict,
-    show_warnings,
-)
+from .final_report import evaluate_final_model, save_report, show_results, show_verdict, show_warnings
 from .hub import invitation_for
 from .ports import port_of
 from .preflight import AlreadyFinished, Prepared, prepare
@@ -152,11 +146,20 @@ def _print_start(supervisor: Supervisor, dashboard: Dashboard, access: RemoteAcc
         lines += [f"  status:       diloco status {shlex.quote(folder.path.name)}"]
     are_steps_unknown = settings.epochs and supervisor.prepared.setup.open_length
     advice = [] if are_steps_unknown else settings.advice()
-    notes = (*supervisor.notes, *advice, *redis_advice(supervisor.redis))
+    notes = (*supervisor.notes, *advice, *redis_advice(supervisor.redis), *_paused_run_advice(supervisor.prepared))
     lines += [f"  note:         {message}" for message in notes]
     for line in lines:
         console.print(line, soft_wrap=True)
     log.info("run_started", run=settings.run, broker=supervisor.broker, pids=supervisor.processes.running())
+
+
+def _paused_run_advice(prepared: Prepared) -> list[str]:
+    """Return a note if the previous run is paused, because the user may have repeated its command to continue it."""
+    others = [folder for folder in all_runs() if folder.path != prepared.folder.path]
+    with suppress(SettingError):  # another run's damaged summary must not stop this one
+        if prepared.fresh and others and others[-1].summary().get("state") == "stopped":
+            return [f"this is a new run; to continue the paused one: diloco up --resume {shlex.quote(others[-1].name)}"]
+    return []
 
 
 def _how_to_join(supervisor: Supervisor, *, is_terminal: bool) -> list[str]:

@@ -35,8 +35,6 @@ R = TypeVar("R")
 
 _GROUPS: dict[str, Any] = {"job": Job, "data": DataOptions, "tensors": TensorOptions}
 """The arguments of join() that group several options, and their classes."""
-_FORMER_NAMES = {"data_hash": "hash", "accumulation_steps": "accumulation"}
-"""Former arguments of join(), and the fields that an error message suggests in their place."""
 _own_config: ContextVar[LearnerConfig | None] = ContextVar("own_config", default=None)
 
 
@@ -139,12 +137,9 @@ def _advice(name: str, known: Sequence[str]) -> str:
     """Return what to use in place of the unknown option `name`."""
     if name in DEPLOYMENT_FIELDS:
         return f"""set {variable(name)}, or launch the script with --join-options '{{"{name}": ...}}'"""
-    if name == "shared_data":
-        return "data is shared by default; otherwise pass data=DataOptions(private=True), or --private-data"
-    field = _FORMER_NAMES.get(name, name)
     for group, kind in _GROUPS.items():
-        if field in _keywords(kind):
-            return f'pass {group}={kind.__name__}({field}=...), or {{"{group}": {{"{field}": ...}}}} in --join-options'
+        if name in _keywords(kind):
+            return f'pass {group}={kind.__name__}({name}=...), or {{"{group}": {{"{name}": ...}}}} in --join-options'
     similar = get_close_matches(name, [*known, *DEPLOYMENT_FIELDS], n=1)
     return f"did you mean {similar[0]}?" if similar else f"it takes {', '.join(known)}"
 

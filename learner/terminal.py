@@ -38,6 +38,7 @@ _SENTENCES = {
 _HIDDEN = frozenset(
     {"settings", "text_ready", "gap", "term_changed", "learner_stopped", "kernels_loaded", "tensor_parallel"}
 )
+_TOLD_AT_EXIT = frozenset({"run_stopped"})
 _ROUTINE = frozenset({"joined", "seeding", "waiting_for_final_model", "finished", "left", "last_deltas_delivered"})
 _TOLD_BY_UP = frozenset({"run_length", "whole_batches", "time_limit", "trainer_attached", "finished_with_warning"})
 """The copies of `diloco up` hide these events and the routine ones, because it reports the same for the whole run."""
@@ -62,7 +63,7 @@ def _describe_for_up(event: Mapping[str, Any]) -> str | None:
 def describe(event: Mapping[str, Any]) -> str | None:
     """Return the sentence for a log event, '' to hide it, or None to show it in the usual form."""
     name = event["event"]
-    if name in _HIDDEN:
+    if name in _HIDDEN | _TOLD_AT_EXIT:
         return ""
     if "message" in event and "exception" not in event:
         if event["level"] == "info":

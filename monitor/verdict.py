@@ -113,7 +113,7 @@ def _judge_losses(status: RunStatus, records: Sequence[Record], run: str) -> Ver
     expects_fall = known[0][0] <= EARLY_SHARE * steps or of_training.tone == "warning"
     low = min(known, key=lambda point: point[1])
     trend = _Trend(name, known[0][1], low, known[-1][1], shown)
-    verdict = trend.verdict(_best_checkpoint_remedy(run), run, expects_fall=is_late and expects_fall)
+    verdict = trend.verdict(_best_checkpoint_remedy(run), expects_fall=is_late and expects_fall)
     # The model can break between two evaluations, or after the last one.
     is_newer = bool(training) and training[-1][0] > curve[-1][0] and of_training.has_risen
     is_unevaluated_end = status.metrics.state in OVER and is_newer and verdict.alert is None
@@ -128,7 +128,7 @@ class _Trend(NamedTuple):
     shown: float
     noise: float = 0.0
 
-    def verdict(self, remedy: str, run: str, *, expects_fall: bool) -> Verdict:
+    def verdict(self, remedy: str, *, expects_fall: bool) -> Verdict:
         name, first, (low_step, low), last, shown, noise = self
         if last - low > max(MIN_RISE * abs(low), MIN_RISE_OF_FALL * (first - low), noise):
             low_point = f"a low of {_text(low)} around step {low_step:,}"
@@ -140,8 +140,8 @@ class _Trend(NamedTuple):
         if not expects_fall:
             return Verdict("neutral", shown, name, f"Started at {_text(first)}")
         message = (
-            f"the {name} has barely changed, from {_text(first)} to {_text(shown)}; check the learning rate and the "
-            f"data, and {_checkpoint_remedy(run)}"
+            f"the {name} has barely changed, from {_text(first)} to {_text(shown)}; unless it also falls this slowly "
+            "on one machine, check the learning rate and the data"
         )
         alert = Alert("model", "warning", "The model is not learning", message)
         return Verdict("warning", shown, name, f"Barely changed from {_text(first)}", alert)
@@ -163,7 +163,7 @@ def _judge_training(points: Sequence[tuple[int, float]], run: str, *, is_late: b
         for end, mean in enumerate(means, start=span)
     ]
     trend = _Trend(name, losses[0], low, levels[-1], losses[-1], _usual_rise(losses, means, levels))
-    return trend.verdict(_checkpoint_remedy(run), run, expects_fall=is_late)
+    return trend.verdict(_checkpoint_remedy(run), expects_fall=is_late)
 
 
 def _usual_rise(losses: Sequence[float], means: Sequence[float], levels: Sequence[float]) -> float:

@@ -179,7 +179,8 @@ def progress_panel(status: RunStatus) -> RenderableType:
         return styled(_starting(status))
     time_share = (metrics.time_used_seconds or 0) / (metrics.max_time_seconds or math.inf)
     completed = max(metrics.step or 0, time_share * metrics.steps_total)
-    bar = Table.grid(padding=(0, 1))
+    # In a narrow terminal, the bar shrinks, and the text stays on one line.
+    bar = Table.grid(*(Column(no_wrap=index != 1) for index in range(5)), padding=(0, 1))
     bar.add_row(
         styled(metrics.run, "bold"),
         ProgressBar(total=metrics.steps_total, completed=completed, width=20),

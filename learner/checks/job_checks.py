@@ -45,7 +45,7 @@ _REMEDIES: dict[LimitReason, str] = {
 _HELPED_BY_ACCUMULATION = ("loader", "skipped_batches")
 MIN_SAVING = 0.2
 """If dividing the rows saves less than this fraction of a step's time, the user is told."""
-_NO_SAVING = "dividing the batch saves little time ({:.3g} ms per step instead of {:.3g}); to finish sooner, {}"
+_NO_SAVING = "dividing the batch does not pay off ({:.3g} ms per step instead of {:.3g} ms); to finish sooner, {}"
 _MISCOUNTED = (
     "the job implies {:.4g} rows per step, but the loader draws a very different number, so the run's length and its "
     "passes are wrong; the job's batch_size must be the rows of one optimizer step, over all ranks and micro-batches"

@@ -129,8 +129,8 @@ def test_mistakes_name_the_remedy(tmp_path: Path) -> None:
         attach(Model())
     with raises_with(SettingError, "did you mean tensors?"):
         attach(trainer_of(tmp_path), tensor=None)
-    with raises_with(SettingError, "DataOptions(private=True)"):
-        DilocoCallback(shared_data=False)
+    with raises_with(SettingError, "DataOptions(private=...)"):
+        DilocoCallback(private=True)
 
 
 @pytest.mark.parametrize(

@@ -25,5 +25,5 @@ def test_a_remote_learner_outlasts_sigterm_but_exits_after_ctrl_c(tmp_path: Path
                 learner.wait_for_output("rejoined")
                 assert resumed.interrupt(START_SECONDS) == 130, resumed.output
             assert learner.wait() == 9, learner.output
-    assert "run it was stopped at its hub" in learner.output
+    assert learner.output.count("run it was stopped at its hub") == 1
     assert "uploaded this machine's remaining work" in learner.output

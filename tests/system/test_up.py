@@ -167,3 +167,13 @@ def test_an_interrupt_before_any_training_leaves_nothing_behind(tmp_path: Path) 
         run.wait_for_output("is starting")
         assert run.interrupt(30) == 130, run.output
     assert not run.folder.path.exists()
+
+
+@pytest.mark.slow
+def test_a_new_run_says_how_to_continue_a_paused_one(tmp_path: Path) -> None:
+    with Run(tmp_path, run="paused") as paused:
+        paused.wait_until_training()
+        assert paused.interrupt() == 130, paused.output
+    assert "this is a new run" not in paused.output
+    with Run(tmp_path, run="new") as new:
+        new.wait_for_output("to continue the paused one: diloco up --resume runs/paused")

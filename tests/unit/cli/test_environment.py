@@ -204,3 +204,13 @@ def test_a_process_begins_its_log_with_the_settings_in_force(
     assert (first["event"], first["name"], first["orphan_timeout_seconds"]) == ("settings", "a", 7)
     assert first["from_environment"] == ["orphan_timeout_seconds", "log_file"]
     assert re.search(r"settings .*orphan_timeout_seconds=7", capsys.readouterr().err)
+
+
+@pytest.mark.parametrize("name", ["up", "learner", "join"])
+@pytest.mark.parametrize("own", [[], ["--verbose"]])
+def test_verbose_may_follow_the_command_and_the_script_keeps_its_own(name: str, own: list[str]) -> None:
+    script = ("python", "train.py", "--verbose")
+    shared = {"verbose": False}
+    context = group.commands[name].make_context(name, [*own, "--", *script], obj=shared)
+    assert shared == {"verbose": bool(own)}
+    assert context.params["command"] == script

@@ -38,5 +38,5 @@ def test_the_outcome_states_the_work_of_this_run(
     folder = RunFolder.create(tmp_path / "it", Setup(settings=settings, task=None))
     values = {"step": 1000, "steps_total": 1000, "seconds": 30.0, "forgotten_learners": 50} | changes
     output = io.StringIO()
-    show_outcome(RunStatus(metrics=RunMetrics(run="it", **values)), folder, PlainConsole(file=output))
+    show_outcome(RunStatus(metrics=RunMetrics(run="it", state="finished", **values)), folder, PlainConsole(file=output))
     assert output.getvalue().splitlines()[0] == f"trained {work} in 30 s, with 50 learners"

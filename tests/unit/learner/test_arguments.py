@@ -76,7 +76,7 @@ def test_an_invalid_variable_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        ({"shared_data": False}, "data=DataOptions(private=True)"),
+        ({"private": True}, "data=DataOptions(private=...)"),
         ({"local": ["bias"]}, "tensors=TensorOptions(local=...)"),
         ({"steps": 10}, "job=Job(steps=...)"),
         ({"notice_seconds": 10}, "set DILOCO_NOTICE_SECONDS"),

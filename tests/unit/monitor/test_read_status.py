@@ -191,6 +191,12 @@ def test_the_picture_fits_into_eighty_columns() -> None:
     assert shown[-1].split() == ["all", "1.0", "GB", "-"]
 
 
+def test_the_progress_bar_shrinks_for_a_default_run_name() -> None:
+    metrics = {"run": "run-20270104-050417", "step": 165, "steps_total": 1160, "passes": 2.85, "passes_total": 20.0}
+    first = drawn(progress_panel(status(metrics, seconds_left=33)))[0]
+    assert "step 165/1160 (pass 2.85 of 20.00) running 0:33 left" in first
+
+
 @pytest.mark.parametrize(
     ("saved", "facts"),
     [

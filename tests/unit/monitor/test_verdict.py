@@ -44,13 +44,19 @@ def line(*corners: float) -> list[float]:
 
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize(
-    "losses", [line(5.545, 5.531), line(5.545, 2.5, 2.17, 2.55), line(5.545, 9.0)], ids=["flat", "worse again", "worse"]
+    ("losses", "remedy"),
+    [
+        (line(5.545, 5.531), "check the learning rate"),
+        (line(5.545, 2.5, 2.17, 2.55), "--init my-run@"),
+        (line(5.545, 9.0), "--init my-run@"),
+    ],
+    ids=["flat", "worse again", "worse"],
 )
-def test_a_bad_run_is_flagged_with_the_way_back(source: str, losses: list[float]) -> None:
+def test_a_bad_run_is_flagged_with_a_remedy(source: str, losses: list[float], remedy: str) -> None:
     tone, loss, _, _, alert, _ = verdict(source, losses)
     assert (tone, loss) == ("warning", losses[-1])
     assert alert is not None
-    assert "--init my-run@" in alert.message
+    assert remedy in alert.message
 
 
 @pytest.mark.parametrize("source", SOURCES)
