@@ -154,7 +154,7 @@ def show_verdict(source: RunSource, console: PlainConsole) -> None:
     for message in (metrics.missing_work, harmful_loss, alert.message if alert else None):
         if message:
             console.print(f"warning: {printable(message)}", style="yellow", soft_wrap=True)
-    if metrics.ended_early == OUT_OF_TIME:
+    if metrics.ended_early:
         console.print(f"note: {describe_early_end(metrics)}", soft_wrap=True)
     if folder is None:
         return

@@ -146,19 +146,20 @@ def _print_start(supervisor: Supervisor, dashboard: Dashboard, access: RemoteAcc
         lines += [f"  status:       diloco status {shlex.quote(folder.path.name)}"]
     are_steps_unknown = settings.epochs and supervisor.prepared.setup.open_length
     advice = [] if are_steps_unknown else settings.advice()
-    notes = (*supervisor.notes, *advice, *redis_advice(supervisor.redis), *_paused_run_advice(supervisor.prepared))
+    notes = (*supervisor.notes, *advice, *redis_advice(supervisor.redis), *_unfinished_run_advice(supervisor.prepared))
     lines += [f"  note:         {message}" for message in notes]
     for line in lines:
         console.print(line, soft_wrap=True)
     log.info("run_started", run=settings.run, broker=supervisor.broker, pids=supervisor.processes.running())
 
 
-def _paused_run_advice(prepared: Prepared) -> list[str]:
-    """Return a note if the previous run is paused, because the user may have repeated its command to continue it."""
+def _unfinished_run_advice(prepared: Prepared) -> list[str]:
+    """Return a note if the last run is unfinished, because the user may have repeated its command to continue it."""
     others = [folder for folder in all_runs() if folder.path != prepared.folder.path]
+    starts_over = prepared.fresh and not prepared.config.init
     with suppress(SettingError):  # another run's damaged summary must not stop this one
-        if prepared.fresh and others and others[-1].summary().get("state") == "stopped":
-            return [f"this is a new run; to continue the paused one: diloco up --resume {shlex.quote(others[-1].name)}"]
+        if starts_over and others and others[-1].summary().get("state") == "stopped":
+            return [f"this is a new run; to continue the last one: diloco up --resume {shlex.quote(others[-1].name)}"]
     return []
 
 

@@ -28,6 +28,7 @@ _SENTENCES = {
     "syncer_heard_again": "the run is reachable again after {seconds:.0f} s",
     "broker_accepts_again": "the broker accepts this learner again",
     "state_restored": "restored the checkpoint of step {step}",
+    "reset": "warning: this learner has been reset to the global weights, at its step {local_steps}",
     "rejoined": "rejoined the run",
     "last_deltas_delivered": "uploaded this machine's remaining work",
     "waiting_for_final_model": "waiting for the run's final model",

@@ -176,4 +176,4 @@ def test_a_new_run_says_how_to_continue_a_paused_one(tmp_path: Path) -> None:
         assert paused.interrupt() == 130, paused.output
     assert "this is a new run" not in paused.output
     with Run(tmp_path, run="new") as new:
-        new.wait_for_output("to continue the paused one: diloco up --resume runs/paused")
+        new.wait_for_output("to continue the last one: diloco up --resume runs/paused")
