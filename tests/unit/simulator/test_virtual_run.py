@@ -17,6 +17,7 @@ from decoupled_diloco.common.net.messages import Delta, Message, Plane
 from decoupled_diloco.learner.state.mailbox import Arrival, Mailbox
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.syncer.rounds.types import Contribution
+from decoupled_diloco.syncer.status.advice import describe_harmful_loss
 from diloco_lab.simulator.failures import Stretch
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, members_of, steady, step_seconds_of
 from diloco_lab.simulator.network import NetworkPath, VirtualLink
@@ -24,7 +25,7 @@ from diloco_lab.simulator.replay import replay_decisions
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel, batch_tokens
 from diloco_lab.simulator.tape_reader import read_tape
 from diloco_lab.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster, run, training_run
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from searching import examples
 from torch import Tensor
@@ -70,6 +71,7 @@ def lines(folder: Path) -> dict[str, str]:
         latency_seconds=st.sampled_from([0.0, 0.3, 2.0]),
     ),
 )
+@example(975, ClusterPlan(learners=1, slowest=1.0, absent=0.6, absence_seconds=9.0, latency_seconds=2.0))
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_tape_and_the_tape_the_same_decisions(
     tmp_path_factory: pytest.TempPathFactory, seed: int, plan: ClusterPlan
@@ -83,7 +85,10 @@ def test_the_same_seed_gives_the_same_tape_and_the_tape_the_same_decisions(
     assert lines(tapes[0]) == lines(tapes[1])
     replayed = replay_decisions(read_tape(tapes[0]))
     assert replayed.complete
-    assert 0 < replayed.merges == outcome.metrics.merges
+    assert replayed.merges == outcome.metrics.merges
+    if not replayed.merges:  # possible only if every learner is killed before a round trip and a cycle have passed
+        assert plan.absent
+        assert "100% of the training was lost" in describe_harmful_loss(outcome.metrics)
     # A run skips rounds if its learners are absent, or if a round trip takes most of the sync interval.
     if not plan.absent and plan.latency_seconds < 1:
         assert replayed.merges >= 20
