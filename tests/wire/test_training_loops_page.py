@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import sys
 from pathlib import Path
 from threading import Thread
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -22,12 +24,21 @@ VARIANTS = {"variants --scheduler", "variants --f16", "variants --two-optimizers
 NEED_THEIR_OWN_RUN = {"quickstart", "accelerate_loop", "resume"}
 
 
+def with_small_batches(script: Path) -> str:
+    """Return a script's source, with 16 rows in each batch.
+
+    Loading a row releases the GIL several times. With thousands of rows per step, six learners in one process spend
+    most of their time handing it over, which takes minutes on a busy machine.
+    """
+    return re.sub(r"(batch_size=(?:\d+ \* )?)\d+", r"\g<1>16", script.read_text("utf-8"))
+
+
 def execute(name: str, run: SyncerRun, into: dict[str, dict[str, Any]]) -> None:
     """Run a script; its variables are in `into` afterwards."""
     variables: dict[str, Any] = {"__name__": "__main__"}
     stem, *options = name.split()
     script = EXAMPLES / f"{stem}.py"
-    source = script.read_text("utf-8").replace("parse_args()", f"parse_args({options})")  # threads share sys.argv
+    source = with_small_batches(script).replace("parse_args()", f"parse_args({options})")  # threads share sys.argv
     try:
         exec(compile(source, script, "exec"), variables)  # noqa: S102 runpy is not thread-safe
         if "loop" in variables:
@@ -40,7 +51,9 @@ def execute(name: str, run: SyncerRun, into: dict[str, dict[str, Any]]) -> None:
 def learners(place: Path, monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[str, dict[str, Any]]:
     """The variables of these scripts after a run that waits for all of them."""
     monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
-    monkeypatch.syspath_prepend(EXAMPLES)
+    project = ModuleType("project")
+    exec(with_small_batches(EXAMPLES / "project.py"), vars(project))  # noqa: S102
+    monkeypatch.setitem(sys.modules, "project", project)
     monkeypatch.chdir(place)
     found: dict[str, dict[str, Any]] = {}
     # The gradient scaler of --f16 skips its first steps, and the others must not finish the run in that time.
