@@ -52,7 +52,13 @@ def with_memory_bank(features: Tensor, rows: Tensor) -> Tensor:
 
 
 def question_answering(features: Tensor, rows: Tensor) -> Tensor:
-    """The classes are the padded length. In this worst case, it happens to be proportional to the rows."""
+    """The classes are the padded length, which is that of the batch's longest row."""
+    lengths = 32 + rows * 37 % 96
+    return cross_entropy(features[:, : int(lengths.max())], rows % 7)
+
+
+def proportional_padding(features: Tensor, rows: Tensor) -> Tensor:
+    """The worst case of question answering: the padded length happens to be proportional to the rows."""
     return cross_entropy(features[:, : 4 * len(rows)], rows % 7)
 
 
@@ -79,6 +85,7 @@ ORDINARY: dict[str, Loss] = {
     "nearly equal weights": partial(weighted, weights=(1, 1.1)),
     "a single row": lambda features, rows: cross_entropy(features[0], rows[0] % 2),
     "question answering": question_answering,
+    "proportional padding": proportional_padding,
 }
 
 
@@ -155,6 +162,8 @@ def test_a_script_that_smaller_batches_change_gets_whole_ones_and_a_later_decay(
 
 @pytest.mark.parametrize("name", ORDINARY)
 def test_an_ordinary_loss_is_divided(name: str, tmp_path: Path) -> None:
+    if ORDINARY[name] is proportional_padding and not hasattr(torch._C._autograd.SavedTensor, "data"):
+        pytest.skip("only the targets tell this from in-batch negatives, and this PyTorch cannot show them safely")
     script = Script(2, ORDINARY[name])
     with logged(tmp_path) as events:
         assert script.finish() == "rows"
