@@ -248,7 +248,7 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
             _check_time_left(folder, setup)
         elif not (command and given.get("serve_finished")):
             _check_script_finished(folder)
-            raise AlreadyFinished(folder, setup)
+            raise AlreadyFinished(folder, saved)  # only a length beyond the saved one continues the run
         if given.get("wait_for") and folder.has_merged():
             echo("diloco: --wait-for has no effect, because this run has begun; others can join at any time", err=True)
         if setup.task is None:

@@ -156,7 +156,7 @@ def _print_start(supervisor: Supervisor, dashboard: Dashboard, access: RemoteAcc
 def _unfinished_run_advice(prepared: Prepared) -> list[str]:
     """Return a note if the last run is unfinished, because the user may have repeated its command to continue it."""
     others = [folder for folder in all_runs() if folder.path != prepared.folder.path]
-    starts_over = prepared.fresh and not prepared.config.init
+    starts_over = prepared.fresh and not prepared.setup.settings.start_step
     with suppress(SettingError):  # another run's damaged summary must not stop this one
         if starts_over and others and others[-1].summary().get("state") == "stopped":
             return [f"this is a new run; to continue the last one: diloco up --resume {shlex.quote(others[-1].name)}"]

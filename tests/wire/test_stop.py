@@ -98,6 +98,21 @@ def test_a_learner_key_may_end_the_run_only_if_granted(
     assert_mentions(capsys.readouterr().err, "it.learner.guest.key", "run it", "--may-stop")
 
 
+def test_a_run_that_ended_early_names_the_length_that_continues_it(tmp_path: Path) -> None:
+    folder, model = tmp_path / "run", nn.Linear(4, 4)
+    with syncer_run(tmp_path) as run:
+        restart(run, folder, steps=60)
+        with join(model, None, address=run.address, run="run") as session:
+            train(session, model, 20)
+        wait_for(lambda: run.rounds.clock.t == 20, "the last report has arrived")
+        assert run_command(["stop", str(folder), "--broker", run.address]) == 0
+        run.stop()
+    for given in ({}, {"steps": 40}):
+        with pytest.raises(AlreadyFinished, match="--steps above 60;"):
+            prepare({"resume": folder, "learners": 0, **given})
+    prepare({"resume": folder, "learners": 0, "steps": 61}).lock.close()
+
+
 def test_only_more_time_continues_a_run_that_ran_out_of_it(tmp_path: Path) -> None:
     folder, model = tmp_path / "run", nn.Linear(4, 4)
     with syncer_run(tmp_path) as run:
