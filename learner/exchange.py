@@ -9,6 +9,7 @@ from torch.profiler import record_function
 from ..common.net.messages import Call
 from ..common.tensors.device import synchronize, wait_for
 from .model.local_model import LocalModel
+from .model.weight_decay import DecayTracker
 from .state.counters import Counters, Counts
 from .state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment, UnmergedWork
 
@@ -27,6 +28,7 @@ class ModelExchange:
         self.settings = joined.settings
         self.local_model = local_model
         self.counters = counters
+        self.decay = DecayTracker(local_model)
         self.anchors: list[PublicFragment] = list(joined.public)
         """The published version of each fragment that was last applied. The next delta is measured from it."""
         self._mailbox = mailbox
@@ -66,6 +68,7 @@ class ModelExchange:
                 kept_since = self._write(arrival, may_keep_progress=not reset)
             self.anchors[arrival.fragment] = arrival.public
             self.counters.adopted(arrival.fragment, arrival.public.version, kept_since)
+            self.decay.adopted(arrival.fragment, keeps_progress=kept_since is not None)
         if reset:
             self._captures.clear()
             self.counters.reset()
@@ -154,4 +157,5 @@ class ModelExchange:
         with record_function("diloco::capture"):
             ready = self.local_model.capture(fragment, theta) if is_read else ()
         since, until = self.counters.captured(call)
-        return Capture(call, anchor.version, anchor.vector, theta, since, until, ready)
+        decay_shares = self.decay.capture(call.fragment)
+        return Capture(call, anchor.version, anchor.vector, theta, since, until, ready, decay_shares)

@@ -375,6 +375,7 @@ class Session:
             link.now(),
             warnings=self._warnings,
             in_mid_run=in_mid_run,
+            decay=self._exchange.decay,
             adoption=adoption,
         )
         self._local_state = LocalState(

@@ -27,6 +27,7 @@ from ..schema import (
     DigestPrefix,
     Name,
     PositiveCount,
+    Proportion,
     Record,
     Seconds,
     ShortText,
@@ -54,6 +55,8 @@ FETCH_WINDOW = 16
 """Maximum number of payload chunks that a learner can request in one Fetch message."""
 RECEIPT_CHUNKS = 4096
 """Maximum number of an upload's missing chunks that the syncer can request again in one Receipt."""
+MAX_DECAY_SHARES = 4096
+"""A fragment with more tensors reports no weight decay, because its shares might not fit beside a chunk."""
 COUNTED_HASHES = 256
 """Number of row hashes in the sample from which the run estimates its share of distinct rows."""
 MAX_HASH = 2**64 - 1
@@ -503,6 +506,8 @@ class Delta(Upload, kind="delta"):
     steps_to: Count
     waited_seconds: Seconds = 0.0
     """Time from receiving the request to copying the fragment. The syncer subtracts it when it times the upload."""
+    decay_shares: Annotated[tuple[Proportion, ...], Meta(max_length=MAX_DECAY_SHARES)] = ()
+    """For each tensor of the fragment, the share of its weights that weight decay has removed; empty if none has."""
     codec: ShortText
 
     def validate(self) -> None:

@@ -89,8 +89,9 @@ class MuonWithAdamW(torch.optim.Optimizer):
     """
 
     def __init__(self, parameters: list[Tensor]) -> None:
-        super().__init__(parameters, {"lr": 0.0})
         embedding, positions, *hidden, head = parameters
+        super().__init__(hidden, {"lr": 0.0, "weight_decay": MUON_WEIGHT_DECAY})
+        self.add_param_group({"params": [embedding, positions, head], "weight_decay": 0.0})
         per_block = len(hidden) // BLOCKS
         # The corresponding matrices of all blocks are orthogonalized as one batch.
         self._stacks = [hidden[index::per_block] for index in range(per_block)]
@@ -109,7 +110,7 @@ class MuonWithAdamW(torch.optim.Optimizer):
             updates = _orthogonalize(gradients.lerp_(momentum, MUON_MOMENTUM))
             rows, columns = matrices[0].shape
             for matrix, update in zip(matrices, updates, strict=True):
-                matrix.mul_(1 - MUON_WEIGHT_DECAY * lr)
+                matrix.mul_(1 - self.param_groups[0]["weight_decay"] * lr)
                 matrix.sub_(update, alpha=lr * math.sqrt(max(1, rows / columns)))
 
 

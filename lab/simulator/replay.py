@@ -193,7 +193,7 @@ class _Replay:
             raise self._tape.syncer.error(number, f"rejected in the replay: {error}") from error
         if ours is None:
             return taped
-        if taped != replace(ours, outer_gradient=None, norm=0.0):
+        if taped != replace(ours, outer_gradient=None, norm=0.0, decay_shares=()):
             raise self._tape.syncer.error(number, f"the answer of {taped.who[0]} covers different work in the replay")
         return ours
 

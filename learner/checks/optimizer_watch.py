@@ -15,6 +15,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ..model.optimizer_groups import Optimizers, TrainedTensors, as_list
+from ..model.weight_decay import DecayTracker
 
 
 class OptimizerWatch:
@@ -23,7 +24,7 @@ class OptimizerWatch:
     With optimizer=None, nothing is watched and every call of session.step() counts as a step.
     """
 
-    def __init__(self, trained: TrainedTensors, optimizer: Optimizers) -> None:
+    def __init__(self, trained: TrainedTensors, optimizer: Optimizers, decay: DecayTracker) -> None:
         self.watches = optimizer is not None
         self._stepped = False
         self.peak_lr = 0.0
@@ -33,6 +34,7 @@ class OptimizerWatch:
         self.after_step: Callable[[torch.optim.Optimizer], None] | None = None
         """A callback to run right after each optimizer step, while the gradients still exist."""
         self._trained = trained
+        self._decay = decay
         self._ours = {id(each): weakref.ref(each) for each in as_list(optimizer)}
         self._unrelated: dict[int, weakref.ref[torch.optim.Optimizer]] = {}
         """Optimizers of other models that were seen since the last check, by id."""
@@ -95,6 +97,7 @@ class OptimizerWatch:
         if not has_gradients and type(optimizer).__module__.startswith("torch.optim."):
             return
         self._stepped = True
+        self._decay.saw_step(optimizer)
         for group in optimizer.param_groups:
             rate = group.get("lr")
             if isinstance(rate, int | float) and rate > self.peak_lr:  # reading a tensor would wait for its device

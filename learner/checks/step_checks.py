@@ -14,6 +14,7 @@ from ...common.printable import first_names
 from ..model.local_model import LocalModel
 from ..model.optimizer_groups import Optimizers, TrainedTensors, unstepped
 from ..model.shards import in_mesh
+from ..model.weight_decay import DecayTracker
 from .model_changes import ModelCheck
 from .model_warnings import ModelWarnings
 from .optimizer_watch import OptimizerWatch
@@ -47,6 +48,7 @@ class StepChecks:
         *,
         warnings: ModelWarnings,
         in_mid_run: bool,
+        decay: DecayTracker,
         adoption: AdoptionCheck | None = None,
     ) -> None:
         """`in_mid_run` says that other learners were already training when this one joined.
@@ -56,7 +58,7 @@ class StepChecks:
         self.warnings = warnings
         entries = local_model.all_entries
         trained = [entry for entry in entries if entry.kind == "trainable"]
-        self.optimizers = OptimizerWatch(TrainedTensors(entries), optimizer)
+        self.optimizers = OptimizerWatch(TrainedTensors(entries), optimizer, decay)
         self.steps = StepCounter(
             [entry.source for entry in trained],
             [t for e in trained for t in (e.objects if e.master is None else [*e.objects, e.master])],

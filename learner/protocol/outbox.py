@@ -47,6 +47,7 @@ def delta_chunks(me: Identity, codec: str, capture: Capture, payload: Tensor) ->
             tokens_to=capture.until.tokens,
             steps_from=capture.since.steps,
             steps_to=capture.until.steps,
+            decay_shares=capture.decay_shares,
             codec=codec,
             **part,
         )

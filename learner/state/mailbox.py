@@ -102,6 +102,8 @@ class Capture:
     until: Counts
     ready: Events
     """Device events that mark the end of the copy. Wait for them before reading `theta`."""
+    decay_shares: tuple[float, ...] = ()
+    """The weight decay in the delta, as in `Delta`."""
 
 
 @dataclass(frozen=True)

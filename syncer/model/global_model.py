@@ -28,6 +28,7 @@ from .aggregate import merge as merge_deltas
 from .aggregate import norm
 from .flatten import Samples, flatten_update, gain_for
 from .outer_optimizer import Replacement, State, make_outer_optimizer
+from .weight_decay import add_decay, reported_decay
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +43,7 @@ class MergeResult:
     digest: str
     """The hash that identifies the new version (see `version_digest`)."""
     delta_norm: float
-    """L2 norm of the merged outer gradient, before flattening and the outer step."""
+    """L2 norm of the merged outer gradient, before flattening and the outer step, and without weight decay."""
     public: Tensor
     """The fragment's new values, as learners will decode them: f32, [fragment.length], like `residual`."""
     residual: Tensor
@@ -192,11 +193,13 @@ class GlobalModel:
         *,
         clips: Sequence[float] = (),
         steps: float = 1.0,
+        decay_shares: Sequence[Sequence[float]] = (),
     ) -> MergeResult:
         """Aggregate outer gradients, take the outer step and encode it (arXiv 2604.21428, algorithm 2).
 
-        The aggregate of several deltas is flattened first. A single delta is not, so that a lone learner reproduces its
-        script. This has no side effects; `commit` makes the result the next version.
+        The aggregate of several deltas is flattened first, and their weight decay is averaged separately. A single
+        delta stays as it is, so that a lone learner reproduces its script. This has no side effects; `commit` makes the
+        result the next version.
 
         Args:
             fragment: Index of the fragment.
@@ -206,6 +209,7 @@ class GlobalModel:
             pool: Threads that may share the work.
             clips: One factor per delta by which it is shortened first. Empty if none is.
             steps: The inner steps that a typical delta covers, which limits the gain of flattening.
+            decay_shares: Each delta's `Delta.decay_shares`. The published methods ignore them.
 
         Raises:
             MergeFailed: The result is not finite in f32 or in the parameters' dtypes.
@@ -218,11 +222,17 @@ class GlobalModel:
         scale = 1.0 if part.is_averaged else scale
         rda = self.settings.weighting != "mean"
         samples = self._samples[fragment]
+        separates_decay = self.settings.weighting == "clipped" and len(deltas) > 1
         try:
-            delta, delta_norm = merge_deltas(part, deltas, weights, scale, pool, clips=clips, rda=rda)
+            decay = reported_decay(part, old, deltas, decay_shares) if separates_decay else None
+            delta, delta_norm, decays = merge_deltas(
+                part, deltas, weights, scale, pool, clips=clips, rda=rda, decay=decay
+            )
             if self.settings.flatten_gain and len(deltas) > 1:
                 gain = gain_for(weights, steps, self.settings.flatten_gain)
                 samples = flatten_update(part, delta, gain, pool, previous=samples)
+            if decays:
+                add_decay(part, delta, old, decays)
             step = optimizer.encoded_step(
                 part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec, pool=pool
             )

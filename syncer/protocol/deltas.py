@@ -67,7 +67,7 @@ class DeltaAssembler:
         """Add a chunk, and return the decoded delta, or None while chunks are missing. Raises Malformed."""
         self._last = {key: each for key, each in self._last.items() if key[0] == delta.name or key[0] in live}
         payload = self._assemble(delta)
-        return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload)
+        return None if payload is None else self._decoded(delta, payload)
 
     def missing(self, delta: Delta) -> Collection[int]:
         """Return the chunks that an incomplete delta lacks. Raises Malformed if its size or codec is wrong."""
@@ -89,6 +89,8 @@ class DeltaAssembler:
         most_bytes = CODECS[codec].most_bytes(fragment.length)
         if delta.size > most_bytes or delta.codec != codec:
             raise Malformed("size", f"{delta.size} bytes of {delta.codec}, expected {codec} of at most {most_bytes}")
+        if len(delta.decay_shares) not in (0, len(fragment.spans)):
+            raise Malformed("size", f"{len(delta.decay_shares)} shares of decay for {len(fragment.spans)} tensors")
 
     def _assemble(self, delta: Delta) -> memoryview | None:
         self._check_size(delta)
@@ -111,6 +113,7 @@ class DeltaAssembler:
         except OSError as error:  # the chunk stays missing, so it is sent again
             raise Malformed("disk", spill.describe_failure(error)) from error
 
-    def _decoded(self, announced: Contribution, codec: str, payload: memoryview) -> Contribution:
-        gradient, length = self._model.decode(announced.fragment, codec, payload, announced.base_version)
-        return replace(announced, outer_gradient=spill.keep_delta(gradient), norm=length)
+    def _decoded(self, delta: Delta, payload: memoryview) -> Contribution:
+        gradient, length = self._model.decode(delta.fragment, delta.codec, payload, delta.base_version)
+        header = Contribution.announced(delta)
+        return replace(header, outer_gradient=spill.keep_delta(gradient), norm=length, decay_shares=delta.decay_shares)

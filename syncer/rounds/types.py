@@ -28,6 +28,8 @@ class Contribution:
     """The delta's tensor, as `GlobalModel.decode` returns it; None if only the header is known."""
     norm: float = 0.0
     """L2 norm of the outer gradient."""
+    decay_shares: tuple[float, ...] = ()
+    """The weight decay in the outer gradient, as in `Delta`."""
 
     @classmethod
     def announced(cls, delta: Delta) -> Contribution:
@@ -52,7 +54,7 @@ class Contribution:
         return self.steps_to - self.steps_from
 
 
-COVERED = tuple(f.name for f in fields(Contribution) if f.name not in ("who", "outer_gradient", "norm"))
+COVERED = tuple(f.name for f in fields(Contribution) if f.name not in ("who", "outer_gradient", "norm", "decay_shares"))
 """Fields that a contribution shares with the Delta it came in, and with its row in a tape."""
 
 

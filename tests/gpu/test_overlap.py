@@ -10,7 +10,11 @@ import ahead_script
 import pytest
 import torch
 from decoupled_diloco.common.tensors.device import synchronize
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.learner.data.row_hashes import RowHasher
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.model.weight_decay import DecayTracker
 from decoupled_diloco.learner.session import join
 from run import Process
 from simulated_gpu.controls import MODE, default_stream_bytes, host_waits, keep_busy
@@ -52,6 +56,23 @@ def test_a_step_waits_once_and_fragments_stay_off_the_training_stream(tmp_path: 
     else:  # one wait for the step, one for its loss, and a blocking copy for each capture and adoption
         assert min(waits) == 2
         assert max(waits) <= 2 + 2 * fragments
+
+
+@pytest.mark.smoke
+def test_the_decay_of_a_rate_on_the_device_is_tracked_without_waiting_for_it() -> None:
+    model = nn.Linear(8, 8, bias=False).cuda()
+    model.weight.grad = torch.zeros_like(model.weight)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=torch.tensor(0.01).cuda(), weight_decay=0.1)
+    tracker = DecayTracker(LocalModel(model, balanced_plan(layout_of(model), 1)))
+    for _ in range(10):
+        keep_busy(0.02)
+        before = host_waits()
+        tracker.saw_step(optimizer)
+        tracker.end_step()
+        assert host_waits() - before == (0 if MODE == "cuda" else 1)
+        synchronize([model.weight.device])
+    (share,) = tracker.capture(0)
+    assert 0.0089 < share < 0.01, "at most the first step's rate arrives too late"
 
 
 def test_rows_on_a_busy_device_are_hashed_later_and_as_on_the_host() -> None:

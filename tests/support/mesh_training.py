@@ -145,6 +145,7 @@ def train_model(
         found |= {"steps": session.local_steps, "tokens": session.adapter.tokens, "versions": session.adapter.versions}
         found["data"] = (session.data_seed, session.data_rank, session.data_world_size)
         found |= {"model": gather(model), "exact": exact and (exact.captures, exact.adoptions)}
+        found["decay_shares"] = syncer and [delta.decay_shares for delta in syncer.merged]
     return found
 
 

@@ -137,6 +137,10 @@ def test_a_delta_of_the_wrong_size_or_codec_is_rejected(changes: dict[str, Any])
     check_rejected("size", lambda delta: replace(delta, **changes))
 
 
+def test_a_delta_with_more_shares_of_decay_than_tensors_is_rejected() -> None:
+    check_rejected("size", lambda delta: replace(delta, decay_shares=(0.01,) * 100))
+
+
 def test_tokens_that_were_never_reported_do_not_count() -> None:
     check_rejected("unreported", lambda delta: replace(delta, tokens_to=10**12))
 

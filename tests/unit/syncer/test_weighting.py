@@ -44,7 +44,7 @@ class Run:
         steps = steps or [24] * len(norms)
         call = {"fragment": fragment, "round_id": 0, "attempt": 1, "base_version": 0, "tokens_from": 0, "steps_from": 0}
         answers = [
-            Contribution(who=(name, 1), norm=norm, steps_to=count, tokens_to=size, **call)
+            Contribution(who=(name, 1), norm=norm, steps_to=count, tokens_to=size, decay_shares=(), **call)
             for name, norm, count, size in zip(self.members, norms, steps, tokens or steps, strict=True)
             if norm is not None
         ]

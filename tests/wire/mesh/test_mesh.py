@@ -54,6 +54,12 @@ def test_a_mesh_trains_as_one_process_does(found: Found, alone: dict[str, Any], 
 
 
 @pytest.mark.parametrize("how", ["ddp", "fsdp", "hsdp"])
+def test_a_mesh_reports_the_weight_decay_that_one_process_does(found: Found, alone: dict[str, Any], how: str) -> None:
+    assert all(alone["decay_shares"])
+    assert found(how)[0]["decay_shares"] == alone["decay_shares"]
+
+
+@pytest.mark.parametrize("how", ["ddp", "fsdp", "hsdp"])
 def test_captures_and_adoptions_of_a_mesh_are_those_of_the_whole_model_bit_for_bit(found: Found, how: str) -> None:
     captures, adoptions = found(how)[0]["exact"]
     assert captures == adoptions == [True] * (mesh_training.STEPS // 2)
