@@ -92,7 +92,6 @@ class BoundaryHandler:
         self.has_idle_ranks = bool(pending.exhausted)
         if pending.tokens is not None:
             self._counters.count(pending.tokens)
-            self._exchange.decay.end_step()
         if isinstance(pending.failure, Orphaned):
             raise self._save_global_model(pending.failure, pending.arrivals)
         if pending.failure is not None:

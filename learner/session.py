@@ -523,6 +523,7 @@ class Session:
         except DilocoError as error:
             raise self._lockstep.share_error(error) from None
         self._feed.tally_rows(batch)
+        self._exchange.decay.end_step(self._local_state.ramp)
 
         # 2. Adopt the fragments that have arrived, and capture those that the syncer has called for.
         pending = self._lockstep.boundary(step.tokens, finite=step.is_finite)

@@ -4,7 +4,7 @@ A step with decoupled weight decay multiplies a tensor by 1 - lr * weight_decay 
 with a rate of 0.01 and a coefficient of 0.1, the delta contains 1 - exp(-24 * 0.001) = 2.4% of the tensor's weights.
 
 If that share is too small, the rest of the decay is merged like any other update. If it is too large, the merge makes
-the tensor grow. So wherever the true share is unknown, this module reports less.
+the tensor grow. So where the true share is known to be smaller, this module reports none.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from ...common.net.messages import MAX_DECAY_SHARES
 from ...common.tensors.device import is_asynchronous
 from .local_model import LocalModel
 
-Group = tuple[Any, float, list[Tensor]]
-"""A parameter group in one step: its learning rate, its weight decay, and the tensors that were updated."""
+RESCALING_OPTIMIZERS = ("adadelta", "dadapt", "lamb", "lars", "prodigy", "schedulefree")
+"""Parts of the names of optimizers that multiply `lr` by a factor of their own, which is often far below 1."""
+GroupStep = tuple[Any, float, list[Tensor]]
+"""One step of a parameter group: its learning rate, its weight decay, and the tensors that were updated."""
 
 
 class DecayTracker:
     """Sums lr * weight_decay for each tensor, over the steps that its fragment's next delta covers. Not thread-safe."""
 
     def __init__(self, local_model: LocalModel) -> None:
-        # 16-bit parameters are left out, because rounding may undo a decay of less than 0.2% per step.
         self._tensor_ids = [
-            [id(entry.source) if entry.source.dtype == torch.float32 else 0 for entry in local_model.entries(fragment)]
-            for fragment in local_model.plan.fragments
+            [id(entry.source) for entry in local_model.entries(fragment)] for fragment in local_model.plan.fragments
         ]
         self._totals = defaultdict[int, float](float)
         """The sum since the join, by the id of the tensor."""
         self._at_start = [self._sums(fragment.index) for fragment in local_model.plan.fragments]
         self._at_capture = list(self._at_start)
         """Each fragment's sums where its next delta starts (`_at_start`), and at its last capture."""
-        self._stepped: dict[int, list[Group]] = {}
+        self._stepped: dict[int, list[GroupStep]] = {}
         """The groups of the current step, by the id of their optimizer."""
         self._host_rates: dict[tuple[int, int], Tensor] = {}
         """Pinned copies of the rates that are on an accelerator, by the optimizer's id and the group's position."""
@@ -48,22 +48,28 @@ class DecayTracker:
 
         torch.compile traces this method. It only stores references, because a running sum would recompile each step.
         """
+        name = type(optimizer).__name__.lower()
+        if any(part in name for part in RESCALING_OPTIMIZERS):
+            return
         groups = []
         for group in optimizer.param_groups:
             coefficient = group.get("weight_decay")
-            # Prodigy and D-Adaptation have an `lr` of about 1, which they multiply by their estimate of the rate.
-            multiplier = group.get("d", 1.0)
-            if isinstance(coefficient, int | float) and isinstance(multiplier, int | float) and coefficient:
-                updated = [tensor for tensor in group["params"] if tensor.grad is not None]
-                groups.append((group.get("lr"), coefficient * multiplier, updated))
+            is_rescaled = group.get("scale_parameter")  # an option of Adafactor
+            if isinstance(coefficient, int | float) and coefficient and not is_rescaled:
+                # Rounding to 16 bits may undo a decay of up to 0.2% per step.
+                updated = [tensor for tensor in group["params"] if tensor.grad is not None and tensor.itemsize > 2]
+                groups.append((group.get("lr"), coefficient, updated))
         self._stepped[id(optimizer)] = groups
 
-    def end_step(self) -> None:
-        """Add the step's decay to the sums. Each tensor counts once, because a wrapper repeats its optimizer's step."""
+    def end_step(self, ramp: float) -> None:
+        """Add the step's decay to the sums. Each tensor counts once, because a wrapper repeats its optimizer's step.
+
+        `ramp` is a late learner's warm-up factor, which join_epochs() applies without leaving it in the groups.
+        """
         decays: dict[int, float] = {}
         for optimizer_id, groups in self._stepped.items():
             for position, (rate, coefficient, updated) in enumerate(groups):
-                decay = self._read_rate(rate, (optimizer_id, position)) * coefficient
+                decay = self._read_rate(rate, (optimizer_id, position)) * ramp * coefficient
                 if 0 < decay < 1:
                     decays |= dict.fromkeys(map(id, updated), decay)
         self._stepped.clear()
@@ -84,7 +90,7 @@ class DecayTracker:
         return [self._totals[tensor_id] for tensor_id in self._tensor_ids[fragment]]
 
     def _read_rate(self, rate: object, key: tuple[int, int]) -> float:
-        """Return a group's learning rate, or 0 if it has none. A rate on an accelerator may be an earlier step's."""
+        """Return a group's learning rate, or 0 if it has none. A tensor may hold a neighboring step's rate."""
         if not (isinstance(rate, Tensor) and rate.numel() == 1):
             return rate if isinstance(rate, int | float) else 0.0
         if not is_asynchronous(rate.device):

@@ -159,7 +159,7 @@ def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:
     This is `radial_directional_average` in terms of inner products: the mean direction is sum units_i * v_i, so its
     squared length is sum units_i * units_j * <v_i, v_j>. Tensors that use the weighted mean get `shares`.
     """
-    norms = np.sqrt(np.maximum(np.diagonal(products, axis1=1, axis2=2), 0))
+    norms = np.sqrt(np.diagonal(products, axis1=1, axis2=2))
     units = np.divide(shares, norms, out=np.zeros_like(norms), where=norms > 0)
     radius = np.zeros(len(products))
     square = np.zeros(len(products))

@@ -29,6 +29,9 @@ MAX_SQUARED_GROWTH = 2.0
 """A reported share is ignored if subtracting it would multiply the delta's squared norm by more than this. For a delta
 that is orthogonal to the weights, such a decay would be longer than the whole delta. This bounds the effect of a false
 share by the size of its delta, which clipping has checked."""
+MIN_SQUARED_UPDATE = 1 / 16
+"""An update counts as zero if its squared norm is below this fraction of its decay's. With zero gradients, only the
+delta's rounding error remains, and RDA would give that direction the weight of a whole learner."""
 
 
 class ReportedDecay(NamedTuple):
@@ -84,7 +87,9 @@ def subtract_decay(products: F64, shares: F64) -> tuple[F64, F64]:
     # <u_i, u_j> = <v_i, v_j> - s_i <w, v_j> - s_j <v_i, w> + s_i s_j <w, w>
     mixed = accepted[:, :, None] * with_weights[:, None, :]
     of_decays = accepted[:, :, None] * accepted[:, None, :] * of_weights[:, :, None]
-    return of_deltas - mixed - mixed.transpose(0, 2, 1) + of_decays, accepted
+    of_updates = of_deltas - mixed - mixed.transpose(0, 2, 1) + of_decays
+    is_zero = (accepted > 0) & (update_squares < MIN_SQUARED_UPDATE * accepted**2 * of_weights)
+    return np.where(is_zero[:, :, None] | is_zero[:, None, :], 0.0, of_updates), accepted
 
 
 def add_decay(fragment: Fragment, delta: Tensor, public: Tensor, shares: Sequence[float]) -> None:

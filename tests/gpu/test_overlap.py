@@ -68,7 +68,7 @@ def test_the_decay_of_a_rate_on_the_device_is_tracked_without_waiting_for_it() -
         keep_busy(0.02)
         before = host_waits()
         tracker.saw_step(optimizer)
-        tracker.end_step()
+        tracker.end_step(ramp=1.0)
         assert host_waits() - before == (0 if MODE == "cuda" else 1)
         synchronize([model.weight.device])
     (share,) = tracker.capture(0)

@@ -6,7 +6,7 @@ import pickle
 import struct
 import tracemalloc
 from collections.abc import Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, get_args
 
@@ -39,6 +39,7 @@ from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most
 from decoupled_diloco.common.net.messages import (
     FETCH_WINDOW,
     FRAGMENT_KINDS,
+    MAX_DECAY_SHARES,
     MESSAGES,
     METRIC_NAME,
     NAMED_KINDS,
@@ -137,6 +138,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "bulk_connected": st.booleans(),
     "deferred": tuples(NAMES),
     "waited_seconds": SECONDS,
+    "decay_shares": tuples(st.floats(0, 1)),
     "sent_at": SECONDS,
     "downlink": st.tuples(st.integers(0, 2**53), st.integers(0, 2**53)),
     "echo": st.none() | SECONDS,
@@ -530,6 +532,18 @@ def test_seconds_that_are_no_finite_number_are_malformed(value: Any) -> None:
     )
     with pytest.raises(Malformed, match="step_seconds"):
         decode([heartbeat.topic(), msgpack.packb(header_of(heartbeat) | {"step_seconds": value})])
+
+
+@pytest.mark.parametrize("shares", [[-0.01], [1.01], [float("nan")], ["0.1"], [0.0] * (MAX_DECAY_SHARES + 1)])
+def test_shares_of_decay_beyond_their_limits_are_malformed(shares: list[Any]) -> None:
+    with pytest.raises(Malformed, match="decay_shares"):
+        decode(with_header(decay_shares=shares))
+
+
+def test_a_whole_chunk_with_the_most_shares_of_decay_can_be_sent() -> None:
+    message = replace(delta(payload=bytes(CHUNK_BYTES)), decay_shares=(1 / 3,) * MAX_DECAY_SHARES)
+    assert sum(map(len, encode(message))) <= MESSAGE_BYTES
+    assert decode(encode(message)) == message
 
 
 def test_a_call_inside_a_heartbeat_is_checked_like_any_other() -> None:

@@ -148,6 +148,18 @@ def test_the_next_delta_has_the_decay_of_the_steps_that_an_adoption_keeps(steps:
     assert_true_shares(lone, second)
 
 
+def test_a_reset_discards_the_decay_so_far() -> None:
+    model = two_tensors()
+    optimizer = AdamW(model.parameters(), lr=0.01, weight_decay=0.1)
+    lone = Lone(model, optimizer)
+    train(lone, [optimizer], 10)
+    first = capture(lone, lambda: train(lone, [optimizer]))
+    lone.mailbox.drop()
+    lone.mailbox.deliver([Arrival(0, 1, PublicFragment(lone.version, first.anchor, ""), first.until)], reset=True)
+    train(lone, [optimizer], 3)
+    assert_true_shares(lone, capture(lone, lambda: train(lone, [optimizer])))
+
+
 def test_a_delta_that_replaces_an_unmerged_one_includes_its_decay() -> None:
     model = two_tensors()
     optimizer = AdamW(model.parameters(), lr=0.01, weight_decay=0.1)
@@ -176,10 +188,33 @@ class OnlyDecay(Optimizer):
             parameter.mul_(0.999)
 
 
-def test_the_rate_of_prodigy_includes_its_own_estimate() -> None:
+@pytest.mark.parametrize(
+    "make",
+    [
+        partial(torch.optim.Adadelta, lr=1.0, weight_decay=0.01),
+        partial(OnlyDecay, defaults={"lr": 0.1, "weight_decay": 0.1, "scale_parameter": True}),
+    ],
+    ids=["Adadelta", "the groups of Adafactor"],
+)
+def test_an_optimizer_that_rescales_its_rate_has_no_shares(make: Callable[..., Optimizer]) -> None:
     model = two_tensors()
-    optimizer = OnlyDecay(model.parameters(), {"lr": 1.0, "d": 0.01, "weight_decay": 0.1})
+    optimizer = make(model.parameters())
     lone = Lone(model, optimizer)
+    answer = capture(lone, lambda: train(lone, [optimizer]))
+    assert 0.995 < model[0][0] < 1, "lr * weight_decay would give 0.99"
+    assert answer.decay_shares == ()
+
+
+def test_the_shares_include_a_warm_up_that_is_hidden_from_the_groups() -> None:
+    model = two_tensors()
+    optimizer = AdamW(model.parameters(), weight_decay=0.1)
+    lone = Lone(model, optimizer, t=50)
+    (group,) = optimizer.param_groups
+    # As in join_epochs(). PyTorch runs an optimizer's own hooks before the global ones.
+    optimizer.register_step_pre_hook(lambda *_: group.update(lr=0.01 * lone.session.adapter.ramp))
+    optimizer.register_step_post_hook(lambda *_: group.update(lr=0.01))
+    assert lone.session.adapter.ramp < 0.1
+    train(lone, [optimizer], 24)
     assert_true_shares(lone, capture(lone, lambda: train(lone, [optimizer])))
 
 
@@ -236,5 +271,5 @@ def test_a_compiled_optimizer_is_not_recompiled_as_its_decay_adds_up() -> None:
         step()
     answer = capture(lone, step)
     assert compilations.frame_count == warm
-    if answer.decay_shares:  # some versions of torch.compile remove the optimizer's hooks
+    if torch.__version__ >= "2.13":  # some older versions of torch.compile remove the optimizer's hooks
         assert_true_shares(lone, answer)

@@ -93,6 +93,16 @@ def test_a_tensor_with_zero_gradients_only_decays(codec: str) -> None:
 
 
 @pytest.mark.parametrize("codec", ["f32", "int4"])
+def test_learners_with_zero_gradients_do_not_turn_the_update_of_another(codec: str) -> None:
+    model = model_of("rda", codec_up=codec)
+    # As after a rebase, the deltas were measured from slightly different weights than the syncer's.
+    deltas = [DELTAS[0], *(share * (WEIGHTS + noise(7, 0.05)) for share in SHARES[1:])]
+    update = step(model, deltas, SHARES) - MEAN_SHARE * WEIGHTS
+    assert torch.cosine_similarity(update, UPDATES[0], dim=0) > 0.98
+    assert float(update.norm()) == pytest.approx(float(UPDATES[0].norm()) / sum(TOKENS), rel=0.03)
+
+
+@pytest.mark.parametrize("codec", ["f32", "int4"])
 @pytest.mark.parametrize("size", [0.0, 1.0], ids=["no update", "an update"])
 def test_a_share_that_its_delta_is_too_short_for_is_ignored(codec: str, size: float) -> None:
     model = model_of(codec_up=codec)
@@ -119,4 +129,6 @@ def test_the_presets_ignore_the_shares(name: Any) -> None:
 def test_the_log_restores_a_merge_without_its_shares() -> None:
     model = model_of(codec_up="int4", codec_down="int4")
     result = merged(model, DELTAS, SHARES)
-    assert torch.equal(model.replayed(0, "int4", result.payload).public, result.public)
+    restored = model.replayed(0, "int4", result.payload)
+    assert torch.equal(restored.public, result.public)
+    assert not torch.equal(restored.public, merged(model, DELTAS).public)
