@@ -356,6 +356,11 @@ class RunSettings(Settings):
         return self.adopt == "rebase"
 
     @property
+    def separates_decay(self) -> bool:
+        """Whether learners report weight decay apart from their deltas. The published methods do not."""
+        return self.weighting == "clipped"
+
+    @property
     def min_sync_every(self) -> int:
         """The shortest sync interval (H) that the run may use."""
         if self.sync_every == ADAPTIVE:

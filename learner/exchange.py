@@ -157,5 +157,5 @@ class ModelExchange:
         with record_function("diloco::capture"):
             ready = self.local_model.capture(fragment, theta) if is_read else ()
         since, until = self.counters.captured(call)
-        decay_shares = self.decay.capture(call.fragment)
+        decay_shares = self.decay.capture(call.fragment) if self.settings.separates_decay else ()
         return Capture(call, anchor.version, anchor.vector, theta, since, until, ready, decay_shares)

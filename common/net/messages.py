@@ -37,7 +37,7 @@ from ..schema import (
 from ..tensors.fragments import Provenance
 from ..version import __version__
 
-PROTOCOL = 30
+PROTOCOL = 31
 """Version of the wire format, in every header. Both sides must use the same. A new optional field does not raise it."""
 MAX_LOSS = MAX_LR = 1e15
 """The largest loss (MAX_LOSS) and learning rate (MAX_LR) in a valid message. Senders clamp their values to them."""
@@ -507,7 +507,8 @@ class Delta(Upload, kind="delta"):
     waited_seconds: Seconds = 0.0
     """Time from receiving the request to copying the fragment. The syncer subtracts it when it times the upload."""
     decay_shares: Annotated[tuple[Proportion, ...], Meta(max_length=MAX_DECAY_SHARES)] = ()
-    """For each tensor of the fragment, the share of its weights that weight decay has removed; empty if none has."""
+    """For each tensor of the fragment, the share of its anchor that weight decay has removed, and that the payload
+    leaves out. Empty if there is none."""
     codec: ShortText
 
     def validate(self) -> None:

@@ -75,6 +75,19 @@ def cast_through(fragment: Fragment, public: Tensor) -> Tensor:
     return rounded
 
 
+def decayed(fragment: Fragment, vector: Tensor, shares: Sequence[float]) -> Tensor:
+    """Return a copy of a flat f32 vector in which each tensor is multiplied by 1 - its share of weight decay.
+
+    Learner and syncer get identical bits. Returns `vector` itself if `shares` is empty.
+    """
+    if not shares:
+        return vector
+    result = new_vector(len(vector)).copy_(vector)
+    for view, share in zip(views(fragment, result), shares, strict=True):
+        view.mul_(1 - share)
+    return result
+
+
 def check_range(fragment: Fragment, vector: Tensor) -> None:
     """Raise Malformed ("nonfinite") unless every value is finite, also in its parameter's dtype.
 

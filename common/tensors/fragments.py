@@ -286,11 +286,6 @@ class TensorSpan:
     def stop(self) -> int:
         return self.offset + self.numel
 
-    @property
-    def uses_mean(self) -> bool:
-        """Whether the tensor is merged by the weighted mean, and not by RDA."""
-        return self.tensor.merge == "mean" or self.tensor.numel < SMALL_TENSOR
-
 
 @dataclass(frozen=True)
 class Fragment:

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from ...common.tensors.codec import Codec
-from ...common.tensors.flat_vectors import cast_through, holes, new_vector, views
+from ...common.tensors.flat_vectors import cast_through, decayed, holes, new_vector, views
 from ...common.tensors.fragments import ALIGN, Fragment
 from ..model.shards import Shards, local_fragment
 
@@ -70,9 +70,10 @@ class ShardBlocks:
         self._is_shared = is_source & ~is_complete
         self.indices = BlockIndices(held, held[self._is_exclusive], held[self._is_shared])
 
-    def encode(self, codec: Codec, anchor: Tensor, theta: Tensor) -> EncodedShard:
+    def encode(self, codec: Codec, anchor: Tensor, theta: Tensor, decay_shares: Sequence[float]) -> EncodedShard:
         """Encode this rank's part of a delta, given its local vectors. Raises Malformed if a value is non-finite."""
-        vectors = [self._padded(cast_through(self._local, anchor)), self._padded(theta[: self._local.length])]
+        anchor = decayed(self._local, cast_through(self._local, anchor), decay_shares)
+        vectors = [self._padded(anchor), self._padded(theta[: self._local.length])]
         values = torch.stack([vector.view(-1, ALIGN)[self._is_shared] for vector in vectors])
         if len(self.indices.exclusive) < len(self.indices.held):
             vectors = [self._exclusive_blocks(vector) for vector in vectors]

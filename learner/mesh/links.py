@@ -19,7 +19,7 @@ from ...common.tensors.fragments import Fragment, Plan
 from ..net.link import Link
 from ..protocol.core import LearnerCore
 from ..protocol.join import InitialModelOf
-from ..protocol.outbox import delta_chunks
+from ..protocol.outbox import delta_chunks, with_plausible_decay
 from ..protocol.public_model import PublicModel
 from ..state.identity import Identity
 from ..state.mailbox import Capture, Mailbox, PublicFragment
@@ -98,6 +98,7 @@ class MeshCore(LearnerCore):
         wait_for(capture.ready)
         own_codec = CODECS[fragment.codec(codec)]
         if own_codec.block_bytes:
+            capture = with_plausible_decay(self.others.own_part(fragment), capture)
             return delta_chunks(self.me, own_codec.name, capture, self.others.encode(fragment, own_codec, capture))
         theta, anchor = self.others.captured(fragment, capture)
         return super().encode(fragment, codec, replace(capture, theta=theta, anchor=anchor, ready=()))

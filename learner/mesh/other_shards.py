@@ -68,18 +68,22 @@ class OtherShards:
         theta, anchor = self._gather(fragment, capture.theta, capture.anchor)
         return theta, anchor
 
+    def own_part(self, fragment: Fragment) -> Fragment:
+        return local_fragment(fragment, self._own)
+
     def is_sharded(self, fragment: Fragment) -> bool:
-        return local_fragment(fragment, self._own) is not fragment
+        return self.own_part(fragment) is not fragment
 
     def encode(self, fragment: Fragment, codec: Codec, capture: Capture) -> Tensor:
         """Return the payload of a sharded fragment's delta. Raises Malformed if any rank has a non-finite value."""
         own, indices = self._blocks_of(fragment)
         call = capture.call
-        self._send_to_all("encode", fragment.index, codec.name, call.term, call.round_id, call.attempt)
+        shares = capture.decay_shares  # all ranks use those of rank 0, which the syncer gets
+        self._send_to_all("encode", fragment.index, codec.name, shares, call.term, call.round_id, call.attempt)
         parts = []
         errors = list[Malformed]()
         try:
-            parts.append(own.encode(codec, capture.anchor, capture.theta))
+            parts.append(own.encode(codec, capture.anchor, capture.theta, shares))
         except Malformed as error:
             errors.append(error)
         for stream, theirs in zip(self._in_turn(), indices[1:], strict=True):

@@ -136,14 +136,14 @@ class ShardKeeper:
         for vector in blocks.indices:
             self._stream.send_tensor(vector)
 
-    def _encode(self, index: int, codec: str, term: int, round_id: int, attempt: int) -> None:
+    def _encode(self, index: int, codec: str, decay_shares: Sequence[float], *request_id: int) -> None:
         if not self.sends(index):
             self._stream.send(None)
             return
-        capture = self.mailbox.wait_capture(term, round_id, attempt)
+        capture = self.mailbox.wait_capture(*request_id)
         wait_for(capture.ready)
         try:
-            part = self._blocks[index].encode(CODECS[codec], capture.anchor, capture.theta)
+            part = self._blocks[index].encode(CODECS[codec], capture.anchor, capture.theta, decay_shares)
         except Malformed as error:
             self._stream.send([error.reason, error.detail])
             return

@@ -1,7 +1,8 @@
 """Tracks how much of each delta is weight decay, so that the syncer does not lengthen it (docs/method/merge.md).
 
 A step with decoupled weight decay multiplies a tensor by 1 - lr * weight_decay (arXiv 1711.05101). So after 24 steps
-with a rate of 0.01 and a coefficient of 0.1, the delta contains 1 - exp(-24 * 0.001) = 2.4% of the tensor's weights.
+with a rate of 0.01 and a coefficient of 0.1, the delta contains 1 - 0.999^24 = 2.4% of the tensor's weights. The
+learner leaves that share out of the delta (`encode_answer`), and the syncer adds the learners' mean after flattening.
 
 If that share is too small, the rest of the decay is merged like any other update. If it is too large, the merge makes
 the tensor grow. So where the true share is known to be smaller, this module reports none.
@@ -27,7 +28,7 @@ GroupStep = tuple[Any, float, list[Tensor]]
 
 
 class DecayTracker:
-    """Sums lr * weight_decay for each tensor, over the steps that its fragment's next delta covers. Not thread-safe."""
+    """Sums log(1 - lr * weight_decay) for each tensor, over the steps of its fragment's next delta. Not thread-safe."""
 
     def __init__(self, local_model: LocalModel) -> None:
         self._tensor_ids = [
@@ -66,20 +67,20 @@ class DecayTracker:
 
         `ramp` is a late learner's warm-up factor, which join_epochs() applies without leaving it in the groups.
         """
-        decays: dict[int, float] = {}
+        terms: dict[int, float] = {}
         for optimizer_id, groups in self._stepped.items():
             for position, (rate, coefficient, updated) in enumerate(groups):
                 decay = self._read_rate(rate, (optimizer_id, position)) * ramp * coefficient
                 if 0 < decay < 1:
-                    decays |= dict.fromkeys(map(id, updated), decay)
+                    terms |= dict.fromkeys(map(id, updated), math.log1p(-decay))
         self._stepped.clear()
-        for tensor_id, decay in decays.items():
-            self._totals[tensor_id] += decay
+        for tensor_id, term in terms.items():
+            self._totals[tensor_id] += term
 
     def capture(self, fragment: int) -> tuple[float, ...]:
         """Return `Delta.decay_shares` for a copy of the fragment that is made now."""
         sums = self._at_capture[fragment] = self._sums(fragment)
-        shares = tuple(-math.expm1(start - end) for start, end in zip(self._at_start[fragment], sums, strict=True))
+        shares = tuple(-math.expm1(end - start) for start, end in zip(self._at_start[fragment], sums, strict=True))
         return shares if any(shares) and len(shares) <= MAX_DECAY_SHARES else ()
 
     def adopted(self, fragment: int, *, keeps_progress: bool) -> None:

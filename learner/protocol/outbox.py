@@ -5,18 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+import torch
 from torch import Tensor
 
 from ...common.net.frames import split
 from ...common.net.messages import Call, Delta
 from ...common.net.transfer import Sender
-from ...common.tensors.codec import CODECS
+from ...common.tensors.codec import CODECS, SLAB
 from ...common.tensors.device import wait_for
-from ...common.tensors.flat_vectors import cast_through, holes
+from ...common.tensors.flat_vectors import cast_through, decayed, holes
 from ...common.tensors.fragments import Fragment
 from ..state.identity import Identity
 from ..state.mailbox import Capture
 from .transfers import TransferLog
+
+MAX_DECAY_GROWTH = 2**0.5
+"""A share of weight decay is dropped if leaving it out would lengthen its tensor's delta by more than this factor. For
+a delta that is orthogonal to the weights, such a decay would be longer than the whole delta."""
 
 
 def encode_answer(me: Identity, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
@@ -29,7 +34,25 @@ def encode_answer(me: Identity, fragment: Fragment, codec: str, capture: Capture
     theta = capture.theta[: fragment.length]
     for hole in holes(fragment, theta):  # a reused buffer holds any values there
         hole.zero_()
-    return delta_chunks(me, codec, capture, CODECS[codec].encode_delta(cast_through(fragment, capture.anchor), theta))
+    capture = with_plausible_decay(fragment, capture)
+    # The decay must be left out before quantization, which would round it away in weights that change little.
+    anchor = decayed(fragment, cast_through(fragment, capture.anchor), capture.decay_shares)
+    return delta_chunks(me, codec, capture, CODECS[codec].encode_delta(anchor, theta))
+
+
+def with_plausible_decay(fragment: Fragment, capture: Capture) -> Capture:
+    """Drop the shares of a complete capture that are far too large for the first elements of their tensors' deltas.
+
+    An unknown optimizer may decay much less than its groups say. The merge would then make the weights grow.
+    """
+    shares = []
+    for span, share in zip(fragment.spans, capture.decay_shares, strict=False):
+        sample = slice(span.offset, min(span.stop, span.offset + SLAB))
+        anchor = capture.anchor[sample]
+        theta = capture.theta[sample]
+        is_plausible = torch.dist((1 - share) * anchor, theta) <= MAX_DECAY_GROWTH * torch.dist(anchor, theta)
+        shares.append(share if is_plausible else 0.0)
+    return replace(capture, decay_shares=tuple(shares))
 
 
 def delta_chunks(me: Identity, codec: str, capture: Capture, payload: Tensor) -> list[Delta]:

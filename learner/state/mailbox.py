@@ -103,7 +103,7 @@ class Capture:
     ready: Events
     """Device events that mark the end of the copy. Wait for them before reading `theta`."""
     decay_shares: tuple[float, ...] = ()
-    """The weight decay in the delta, as in `Delta`."""
+    """The weight decay to leave out of the delta, as in `Delta`."""
 
 
 @dataclass(frozen=True)

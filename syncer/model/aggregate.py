@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from concurrent.futures import Executor
-from itertools import compress, pairwise
+from itertools import pairwise
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -22,10 +22,9 @@ from ...common.numerics import weighted_quantile
 from ...common.tensors import kernels
 from ...common.tensors.codec import CODECS, slabs
 from ...common.tensors.flat_vectors import holes, new_vector
-from ...common.tensors.fragments import ALIGN, Fragment
+from ...common.tensors.fragments import ALIGN, SMALL_TENSOR, Fragment
 from . import spill
 from .parallel import even_cuts, run_tasks, tensor_cuts
-from .weight_decay import F64, ReportedDecay, subtract_decay
 
 CANCELLED = 1e-6
 """If the weighted mean of a tensor's normalized deltas is shorter than this, their directions cancel out, and the plain
@@ -36,6 +35,7 @@ MAX_STEP_SCALE = 1.2
 """Bounds of the factor by which `step_scale` lengthens a merged delta. A factor below MIN_STEP_SCALE is noise, and
 becomes 1. One above MAX_STEP_SCALE is untested, and is capped.
 """
+F64 = NDArray[np.float64]
 
 
 def radial_directional_average(deltas: Tensor, weights: Tensor) -> Tensor:
@@ -76,8 +76,6 @@ class Aggregate(NamedTuple):
     """
     norm: float
     """L2 norm of `delta`, up to rounding."""
-    decay_shares: Sequence[float] = ()
-    """For each tensor, the share of its weights that `delta` lacks, because it is weight decay. Empty if none does."""
 
 
 @torch.no_grad()
@@ -90,7 +88,6 @@ def merge(
     *,
     clips: Sequence[float] = (),
     rda: bool = True,
-    decay: ReportedDecay | None = None,
 ) -> Aggregate:
     """Aggregate the outer gradients of one fragment (arXiv 2604.21428, section 3).
 
@@ -106,7 +103,6 @@ def merge(
         pool: Threads that may share the work. The result does not depend on them.
         clips: M positive factors by which the deltas are multiplied first. Empty if they are all 1.
         rda: If False, all tensors use the weighted mean, as in DiLoCo (arXiv 2311.08105).
-        decay: The weight decay in the deltas. It is left out of the result, and averaged separately.
 
     Returns:
         The merged outer gradient and its norm. Without scaling or clipping, a single contributing delta is returned
@@ -121,10 +117,7 @@ def merge(
         raise ValueError(f"{len(deltas)} deltas, {len(weights)} weights: each delta has {fragment.length} elements")
     if not all(0 <= weight < math.inf for weight in weights) or not any(weights):
         raise Malformed("weights", f"{len(weights)} contributors weigh {sum(weights)} together")
-    is_present = np.array(weights) > 0
-    present = list(compress(deltas, is_present))
-    if decay is not None:
-        present.append(decay.parameters)
+    present = [delta for delta, weight in zip(deltas, weights, strict=True) if weight > 0]
     total = math.fsum(weights)
     shares = np.array([weight / total for weight in weights if weight > 0])
     if any(delta.dtype != torch.uint8 for delta in present) or kernels.int4 is None:
@@ -134,23 +127,15 @@ def merge(
                 present[i] = spill.keep(present[i])
     bounds = np.array([*(span.offset for span in fragment.spans), fragment.length]) // ALIGN
     products = inner_products(present, bounds, pool)
-    if decay is not None:
-        products, decays = subtract_decay(products, decay.shares[:, is_present])
-    kept = np.array(clips or [1.0] * len(weights))[is_present]
+    kept = np.array(clips or [1.0] * len(weights))[np.array(weights) > 0]
     clipped = products * kept[:, None] * kept
-    factors = _factors(fragment, clipped, shares) if rda and len(shares) > 1 else np.tile(shares, (len(products), 1))
+    factors = _factors(fragment, clipped, shares) if rda and len(present) > 1 else np.tile(shares, (len(products), 1))
     factors *= scale * kept
-    length = math.sqrt(max(0.0, np.einsum("ti,tij,tj->", factors, products, factors)))
-    mean_decays = []
-    if decay is not None:
-        mean_decays = (scale * (decays * kept * shares).sum(1)).tolist()
-        # sum f_i * (v_i - s_i * w) = sum f_i * v_i - (sum f_i * s_i) * w
-        factors = np.column_stack([factors, -(factors * decays).sum(1)])
     delta = _combine(present, bounds, factors, pool)
     for hole in holes(fragment, delta):
         if len(hole):
             hole.zero_()
-    return Aggregate(delta, length, mean_decays)
+    return Aggregate(delta, math.sqrt(max(0.0, np.einsum("ti,tij,tj->", factors, products, factors))))
 
 
 def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:
@@ -168,7 +153,7 @@ def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:
         for j in range(len(shares)):
             square += units[:, i] * units[:, j] * products[:, i, j]
     length = np.sqrt(np.maximum(square, 0))
-    by_mean = np.array([span.uses_mean for span in fragment.spans])
+    by_mean = np.array([span.tensor.merge == "mean" or span.tensor.numel < SMALL_TENSOR for span in fragment.spans])
     by_mean |= length < CANCELLED
     stretch = np.divide(radius, length, out=np.zeros_like(radius), where=~by_mean)
     return np.where(by_mean[:, None], shares, units * stretch[:, None])
@@ -283,6 +268,20 @@ def paper_weight(tokens: int, steps: int) -> float:
     The paper calls this "quantity x quality". It leaves `steps` = 0 undefined; the weight is then 0.
     """
     return tokens * tokens / steps if steps else 0.0
+
+
+def mean_decay(
+    decays: Sequence[Sequence[float]], weights: Sequence[float], scale: float, clips: Sequence[float]
+) -> list[float]:
+    """Return each tensor's weighted mean share of weight decay. The other arguments are those of `merge`.
+
+    `decays` has each delta's shares: one per tensor, or none if they are all 0.
+    """
+    total = np.zeros(max(map(len, decays)))
+    for shares, weight, clip in zip(decays, weights, clips or [1.0] * len(weights), strict=True):
+        if shares:
+            total += weight / math.fsum(weights) * clip * np.array(shares)
+    return [scale * float(share) for share in total]
 
 
 def step_scale(steps: Sequence[int], weights: Sequence[float]) -> float:

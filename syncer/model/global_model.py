@@ -9,6 +9,7 @@ be sent without a copy while the next merge runs. Tensors that exceed the memory
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass
@@ -21,14 +22,13 @@ from ...common.config import MAX_LAG, RunSettings
 from ...common.errors import Malformed, MergeFailed, SettingError
 from ...common.tensors.codec import CODECS, payload_tensor
 from ...common.tensors.digests import digest, model_hash, version_digest
-from ...common.tensors.flat_vectors import cast_through, check_range, holes
+from ...common.tensors.flat_vectors import cast_through, check_range, decayed, holes
 from ...common.tensors.fragments import Plan
 from . import spill
+from .aggregate import mean_decay, norm
 from .aggregate import merge as merge_deltas
-from .aggregate import norm
 from .flatten import Samples, flatten_update, gain_for
 from .outer_optimizer import Replacement, State, make_outer_optimizer
-from .weight_decay import add_decay, reported_decay
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,6 +110,8 @@ class GlobalModel:
         ]
         self._samples: list[Samples] = [()] * plan.P
         """Each fragment's `MergeResult.samples`. They are not saved, because one merge rebuilds them."""
+        self._tensor_norms: dict[int, list[float]] = {}
+        """By fragment: the L2 norm of each tensor in the current version, once a delta with weight decay needs it."""
         self._digests = [""] * plan.P
         self._version_digests = [""] * plan.P
         """For each fragment, the cached hash of its values (`_digests`) and the hash that identifies its version
@@ -162,12 +164,15 @@ class GlobalModel:
             raise Malformed("stale", f"version {base_version} of fragment {fragment}, now {self.versions[fragment]}")
         return cast_through(self.plan.fragments[fragment], public)
 
-    def decode(self, fragment: int, codec: str, payload: bytes | memoryview, base_version: int) -> tuple[Tensor, float]:
-        """Decode a Delta's payload into an outer gradient (anchor - theta).
+    def decode(
+        self, fragment: int, codec: str, payload: bytes | memoryview, base_version: int, decay: Sequence[float] = ()
+    ) -> tuple[Tensor, float]:
+        """Decode a Delta's payload into an outer gradient (anchor - theta), without the shares `decay` of the anchor.
 
         Returns:
             The outer gradient and its L2 norm. The gradient is f32 or f64, [fragment.length]. For int4 it is the
-            payload itself (uint8), which is merged without being decoded.
+            payload itself (uint8), which is merged without being decoded. The norm includes the weight decay, as if
+            that were orthogonal to the rest, so that clipping also limits a false share.
 
         Raises:
             Malformed: The codec or size is wrong, the base version is unknown, or a value is not finite.
@@ -178,9 +183,20 @@ class GlobalModel:
         anchor = self.anchor(fragment, base_version)
         if codec == "int4":
             delta = payload_tensor(payload)
+        elif anchor is None:
+            delta = CODECS[codec].decode_delta(self.public[fragment], payload)
         else:
-            delta = CODECS[codec].decode_delta(self.public[fragment] if anchor is None else anchor, payload)
-        return delta, norm(delta, part.length)
+            delta = CODECS[codec].decode_delta(decayed(part, anchor, decay), payload)
+        return delta, math.hypot(norm(delta, part.length), *self._decay_norms(fragment, decay))
+
+    def _decay_norms(self, fragment: int, shares: Sequence[float]) -> list[float]:
+        """Return the L2 norm of what these shares of weight decay remove from each tensor."""
+        if not shares:
+            return []
+        if fragment not in self._tensor_norms:
+            tensors = [self.public[fragment][span.offset : span.stop] for span in self.plan.fragments[fragment].spans]
+            self._tensor_norms[fragment] = [norm(tensor, len(tensor)) for tensor in tensors]
+        return [share * length for share, length in zip(shares, self._tensor_norms[fragment], strict=True)]
 
     @torch.no_grad()
     def merge(
@@ -193,13 +209,13 @@ class GlobalModel:
         *,
         clips: Sequence[float] = (),
         steps: float = 1.0,
-        decay_shares: Sequence[Sequence[float]] = (),
+        decays: Sequence[Sequence[float]] = (),
     ) -> MergeResult:
         """Aggregate outer gradients, take the outer step and encode it (arXiv 2604.21428, algorithm 2).
 
-        The aggregate of several deltas is flattened first, and their weight decay is averaged separately. A single
-        delta stays as it is, so that a lone learner reproduces its script. This has no side effects; `commit` makes the
-        result the next version.
+        The aggregate of several deltas is flattened first. A single delta is not, so that a lone learner reproduces its
+        script. The mean weight decay is added afterward, so that neither RDA nor flattening lengthens it. This has no
+        side effects; `commit` makes the result the next version.
 
         Args:
             fragment: Index of the fragment.
@@ -209,7 +225,7 @@ class GlobalModel:
             pool: Threads that may share the work.
             clips: One factor per delta by which it is shortened first. Empty if none is.
             steps: The inner steps that a typical delta covers, which limits the gain of flattening.
-            decay_shares: Each delta's `Delta.decay_shares`. The published methods ignore them.
+            decays: Each delta's `Delta.decay_shares`. Empty if none has any.
 
         Raises:
             MergeFailed: The result is not finite in f32 or in the parameters' dtypes.
@@ -222,17 +238,14 @@ class GlobalModel:
         scale = 1.0 if part.is_averaged else scale
         rda = self.settings.weighting != "mean"
         samples = self._samples[fragment]
-        separates_decay = self.settings.weighting == "clipped" and len(deltas) > 1
         try:
-            decay = reported_decay(part, old, deltas, decay_shares) if separates_decay else None
-            delta, delta_norm, decays = merge_deltas(
-                part, deltas, weights, scale, pool, clips=clips, rda=rda, decay=decay
-            )
+            delta, delta_norm = merge_deltas(part, deltas, weights, scale, pool, clips=clips, rda=rda)
             if self.settings.flatten_gain and len(deltas) > 1:
                 gain = gain_for(weights, steps, self.settings.flatten_gain)
                 samples = flatten_update(part, delta, gain, pool, previous=samples)
-            if decays:
-                add_decay(part, delta, old, decays)
+            if any(decays):
+                remaining = decayed(part, old, mean_decay(decays, weights, scale, clips))
+                delta.add_(torch.sub(old, remaining, out=remaining))
             step = optimizer.encoded_step(
                 part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec, pool=pool
             )
@@ -342,6 +355,7 @@ class GlobalModel:
     def _publish(self, fragment: int, version: int, public: Tensor, digest_: str) -> None:
         self.versions[fragment] = version
         self.public[fragment] = public
+        self._tensor_norms.pop(fragment, None)
         self._digests[fragment] = ""
         self._version_digests[fragment] = digest_
         if self._codec_up.needs_anchor:

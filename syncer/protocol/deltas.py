@@ -114,6 +114,7 @@ class DeltaAssembler:
             raise Malformed("disk", spill.describe_failure(error)) from error
 
     def _decoded(self, delta: Delta, payload: memoryview) -> Contribution:
-        gradient, length = self._model.decode(delta.fragment, delta.codec, payload, delta.base_version)
+        shares = delta.decay_shares
+        gradient, length = self._model.decode(delta.fragment, delta.codec, payload, delta.base_version, shares)
         header = Contribution.announced(delta)
-        return replace(header, outer_gradient=spill.keep_delta(gradient), norm=length, decay_shares=delta.decay_shares)
+        return replace(header, outer_gradient=spill.keep_delta(gradient), norm=length, decay_shares=shares)

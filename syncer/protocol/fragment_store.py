@@ -83,7 +83,7 @@ class FragmentStore:
                 pool,
                 clips=weighting.clips,
                 steps=steps,
-                decay_shares=[answer.decay_shares for answer in closed.answers],
+                decays=[answer.decay_shares for answer in closed.answers],
             )
 
     def update_of(self, closed: ClosedRound, result: MergeResult, t: int) -> Update:

@@ -27,9 +27,9 @@ class Contribution:
     outer_gradient: Any = None
     """The delta's tensor, as `GlobalModel.decode` returns it; None if only the header is known."""
     norm: float = 0.0
-    """L2 norm of the outer gradient."""
+    """L2 norm of the outer gradient, including its weight decay."""
     decay_shares: tuple[float, ...] = ()
-    """The weight decay in the outer gradient, as in `Delta`."""
+    """The weight decay that `outer_gradient` leaves out, as in `Delta`."""
 
     @classmethod
     def announced(cls, delta: Delta) -> Contribution:

@@ -49,6 +49,7 @@ from waiting import wait_for
 RANK = int(os.environ.get("RANK", "0"))
 DEVICE = os.environ.get("MESH_DEVICE", "cpu")
 STEPS, ROWS = 16, 8
+SEPARATES_DECAY: dict[str, Any] = {"weighting": "clipped"}
 NOWHERE = "tcp://127.0.0.1:9"
 """No broker is there: a join that gets so far fails for another reason than the expected one."""
 
@@ -493,6 +494,7 @@ def restored_state(folder: str) -> list[dict[str, Any]]:
 SCENARIOS: dict[str, Callable[[], Any]] = {
     "ddp-rebase": lambda: train("ddp", 6, adopt="rebase"),
     "fsdp-rebase": lambda: train("fsdp", 6, adopt="rebase"),
+    "decay": lambda: train("fsdp", 4, **SEPARATES_DECAY),
     "another-epoch": another_epoch,
     "frozen-base": lambda: frozen_base(sys.argv[1]),
     "restored-state": lambda: restored_state(sys.argv[1]),

@@ -14,7 +14,7 @@ from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.net.messages import Call
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import FULL_DIGEST_EVERY
-from decoupled_diloco.common.tensors.flat_vectors import bytes_of, cast_through, views
+from decoupled_diloco.common.tensors.flat_vectors import bytes_of, cast_through, decayed, views
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.learner.mesh.mailboxes import OtherRankMailbox
@@ -97,10 +97,10 @@ class Mesh:
             view.normal_()
         return vector
 
-    def encode(self, codec: str, public: Tensor, theta: Tensor) -> Tensor:
+    def encode(self, codec: str, public: Tensor, theta: Tensor, decay_shares: tuple[float, ...] = ()) -> Tensor:
         def capture(rank: int) -> Capture:
             parts = [read_shard(self.fragment, self.shards[rank], vector) for vector in (public, theta)]
-            return Capture(CALL, 0, parts[0], parts[1], Counts(0, 0), Counts(1, 1), ())
+            return Capture(CALL, 0, parts[0], parts[1], Counts(0, 0), Counts(1, 1), (), () if rank else decay_shares)
 
         for rank, keeper in enumerate(self.keepers, 1):
             keeper.mailbox.put_capture(capture(rank))
@@ -136,6 +136,15 @@ def test_payloads_and_shards_are_those_of_one_process(layout: str, codec: str) -
         parts = [mesh.apply_step(codec, mesh.hold(public), payload), *(each.part(0, "new") for each in mesh.keepers)]
         for part, shards in zip(parts, mesh.shards, strict=True):
             assert torch.equal(part, read_shard(fragment, shards, stepped))
+
+
+@pytest.mark.parametrize("layout", [name for name in LAYOUTS if name != "ddp"])
+def test_every_rank_leaves_out_the_weight_decay_that_rank_0_reports(layout: str) -> None:
+    with mesh_of(ODD, layout) as mesh:
+        public, theta = mesh.random_vector(), mesh.random_vector()
+        shares = tuple(0.1 * index for index in range(len(mesh.fragment.spans)))
+        expected = CODECS["int4"].encode_delta(decayed(mesh.fragment, public, shares), theta)
+        assert torch.equal(mesh.encode("int4", public, theta, shares), expected)
 
 
 @pytest.mark.parametrize("index", [0, 250, 1849], ids=["rank 0", "a shared block", "the last rank"])

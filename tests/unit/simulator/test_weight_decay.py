@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from decoupled_diloco.common.config import RunSettings, preset
 from own_learners import OwnLearner, run_of
 from torch import nn
 
@@ -58,6 +59,11 @@ def test_four_learners_decay_the_weights_as_one_does(codec: str) -> None:
 
 def test_the_published_merge_decays_them_more() -> None:
     assert max(remaining_shares([RATE] * 4, weighting="paper")[:-1]) < ALONE - 0.05
+
+
+@pytest.mark.parametrize("name", ["paper", "streaming", "diloco"])
+def test_the_presets_merge_the_decay_with_the_rest_of_a_delta(name: Any) -> None:
+    assert not RunSettings(**preset(name, 4)).separates_decay
 
 
 def test_the_decay_of_a_learner_with_a_mistyped_rate_is_clipped() -> None:

@@ -141,6 +141,20 @@ def test_a_delta_with_more_shares_of_decay_than_tensors_is_rejected() -> None:
     check_rejected("size", lambda delta: replace(delta, decay_shares=(0.01,) * 100))
 
 
+def test_a_false_share_of_decay_is_clipped_like_a_large_delta() -> None:
+    def alter(message: Message) -> Message:
+        if not isinstance(message, Delta) or message.base_version != 15:
+            return message
+        return replace(message, decay_shares=(1.0,) * len(fragments[message.fragment].spans))
+
+    honest = TamperedRun(steps=60)
+    fragments = honest.store.model.plan.fragments
+    run = TamperedRun(alter, steps=60)
+    assert run.altered_rounds
+    for ours, expected in zip(run.store.model.public, honest.store.model.public, strict=True):
+        assert (ours - expected).norm() < 0.1 * expected.norm(), "a mean share of 1/2 would halve the weights"
+
+
 def test_tokens_that_were_never_reported_do_not_count() -> None:
     check_rejected("unreported", lambda delta: replace(delta, tokens_to=10**12))
 

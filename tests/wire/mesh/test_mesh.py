@@ -53,10 +53,13 @@ def test_a_mesh_trains_as_one_process_does(found: Found, alone: dict[str, Any], 
             torch.testing.assert_close(part["model"][name], values, rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("how", ["ddp", "fsdp", "hsdp"])
-def test_a_mesh_reports_the_weight_decay_that_one_process_does(found: Found, alone: dict[str, Any], how: str) -> None:
-    assert all(alone["decay_shares"])
-    assert found(how)[0]["decay_shares"] == alone["decay_shares"]
+def test_a_sharded_mesh_reports_the_weight_decay_that_one_process_does(found: Found) -> None:
+    alone = mesh_training.train("alone", 4, **mesh_training.SEPARATES_DECAY)
+    sharded = found("decay")[0]
+    assert all(map(any, alone["decay_shares"]))
+    assert sharded["decay_shares"] == alone["decay_shares"]
+    for name, values in alone["model"].items():
+        torch.testing.assert_close(sharded["model"][name], values, rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize("how", ["ddp", "fsdp", "hsdp"])
