@@ -41,6 +41,8 @@ class OptimizerWatch:
         self.problem: str | None = None
         """An error message, set once a group contains a tensor that the run does not train."""
         self._known = self._held()
+        for given in as_list(optimizer):
+            decay.add_optimizer(given)
         if self.watches:
             _watches.add(self)
 
@@ -83,6 +85,7 @@ class OptimizerWatch:
             return
         self._ours = {key: ref for key, ref in self._ours.items() if ref() is not None}
         self._ours[id(optimizer)] = weakref.ref(optimizer)
+        self._decay.add_optimizer(optimizer)
         self._examine([optimizer])
         self._note(optimizer)
 

@@ -5,13 +5,15 @@ with a rate of 0.01 and a coefficient of 0.1, the delta contains 1 - 0.999^24 = 
 learner leaves that share out of the delta (`encode_answer`), and the syncer adds the learners' mean after flattening.
 
 If that share is too small, the rest of the decay is merged like any other update. If it is too large, the merge makes
-the tensor grow. So where the true share is known to be smaller, this module reports none.
+the tensor grow. So where the true share may be smaller, this module reports none.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -21,46 +23,79 @@ from ...common.net.messages import MAX_DECAY_SHARES
 from ...common.tensors.device import is_asynchronous
 from .local_model import LocalModel
 
+L2_OPTIMIZERS = ("adagrad", "adamax", "rmsprop", "sgd")
+"""Parts of the names of optimizers whose `weight_decay` is an L2 penalty. It belongs to the loss, so it is merged with
+the gradients: lengthening only those would move the minimum."""
 RESCALING_OPTIMIZERS = ("adadelta", "dadapt", "lamb", "lars", "prodigy", "schedulefree")
-"""Parts of the names of optimizers that multiply `lr` by a factor of their own, which is often far below 1."""
+"""The same for optimizers that multiply `lr` by a factor of their own, which is often far below 1."""
 GroupStep = tuple[Any, float, list[Tensor]]
 """One step of a parameter group: its learning rate, its weight decay, and the tensors that were updated."""
+
+
+def decoupled_decay(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> float:
+    """Return a group's `weight_decay` if a step multiplies its tensors by 1 - lr * weight_decay, and otherwise 0."""
+    name = type(optimizer).__name__.lower()
+    is_other_kind = any(part in name for part in L2_OPTIMIZERS + RESCALING_OPTIMIZERS)
+    is_decoupled = group.get("decoupled_weight_decay", name != "adam")  # PyTorch 2.6's Adam lacks this option
+    is_rescaled = group.get("scale_parameter")  # an option of Adafactor
+    coefficient = group.get("weight_decay")
+    if is_other_kind or is_rescaled or not is_decoupled or not isinstance(coefficient, int | float):
+        return 0.0
+    return coefficient
+
+
+@dataclass
+class _OptimizerStep:
+    """An optimizer's latest step."""
+
+    groups: Sequence[GroupStep] = ()
+    """Its groups with weight decay; empty once they have been counted."""
+    host_rates: dict[int, Tensor] = field(default_factory=dict)
+    """Pinned copies of the rates that are on an accelerator, by the position in `groups`."""
+
+    def rate(self, position: int) -> float:
+        """Return a group's learning rate, or 0 if it has none. A tensor may hold a neighboring step's rate."""
+        rate, _, _ = self.groups[position]
+        if not (isinstance(rate, Tensor) and rate.numel() == 1):
+            return rate if isinstance(rate, int | float) else 0.0
+        if not is_asynchronous(rate.device):
+            return float(rate.detach())
+        if position not in self.host_rates:
+            self.host_rates[position] = torch.zeros((), dtype=rate.dtype, device="cpu", pin_memory=True)
+        # The copy is only queued, so this reads the latest one that has arrived.
+        return float(self.host_rates[position].copy_(rate.detach().reshape(()), non_blocking=True))
 
 
 class DecayTracker:
     """Sums log(1 - lr * weight_decay) for each tensor, over the steps of its fragment's next delta. Not thread-safe."""
 
     def __init__(self, local_model: LocalModel) -> None:
-        self._tensor_ids = [
-            [id(entry.source) for entry in local_model.entries(fragment)] for fragment in local_model.plan.fragments
+        # Rounding to 16 bits may undo a decay of up to 0.2% per step, so such tensors get no key, and no share.
+        self._keys = [
+            [id(entry.source) if entry.source.itemsize > 2 else None for entry in local_model.entries(fragment)]
+            for fragment in local_model.plan.fragments
         ]
-        self._totals = defaultdict[int, float](float)
+        self._totals = defaultdict[int | None, float](float)
         """The sum since the join, by the id of the tensor."""
         self._at_start = [self._sums(fragment.index) for fragment in local_model.plan.fragments]
         self._at_capture = list(self._at_start)
         """Each fragment's sums where its next delta starts (`_at_start`), and at its last capture."""
-        self._stepped: dict[int, list[GroupStep]] = {}
-        """The groups of the current step, by the id of their optimizer."""
-        self._host_rates: dict[tuple[int, int], Tensor] = {}
-        """Pinned copies of the rates that are on an accelerator, by the optimizer's id and the group's position."""
+        self._steps: dict[int, _OptimizerStep] = {}
+
+    def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        self._steps[id(optimizer)] = _OptimizerStep()
 
     def saw_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Record an optimizer's step, while its gradients still exist. A tensor without one is not decayed.
 
-        torch.compile traces this method. It only stores references, because a running sum would recompile each step.
+        torch.compile traces this method. It only sets an attribute: updating a sum or a dict would recompile it.
         """
-        name = type(optimizer).__name__.lower()
-        if any(part in name for part in RESCALING_OPTIMIZERS):
-            return
         groups = []
         for group in optimizer.param_groups:
-            coefficient = group.get("weight_decay")
-            is_rescaled = group.get("scale_parameter")  # an option of Adafactor
-            if isinstance(coefficient, int | float) and coefficient and not is_rescaled:
-                # Rounding to 16 bits may undo a decay of up to 0.2% per step.
-                updated = [tensor for tensor in group["params"] if tensor.grad is not None and tensor.itemsize > 2]
+            if coefficient := decoupled_decay(optimizer, group):
+                updated = [tensor for tensor in group["params"] if tensor.grad is not None]
                 groups.append((group.get("lr"), coefficient, updated))
-        self._stepped[id(optimizer)] = groups
+        self._steps[id(optimizer)].groups = groups
 
     def end_step(self, ramp: float) -> None:
         """Add the step's decay to the sums. Each tensor counts once, because a wrapper repeats its optimizer's step.
@@ -68,12 +103,12 @@ class DecayTracker:
         `ramp` is a late learner's warm-up factor, which join_epochs() applies without leaving it in the groups.
         """
         terms: dict[int, float] = {}
-        for optimizer_id, groups in self._stepped.items():
-            for position, (rate, coefficient, updated) in enumerate(groups):
-                decay = self._read_rate(rate, (optimizer_id, position)) * ramp * coefficient
+        for step in self._steps.values():
+            for position, (_, coefficient, updated) in enumerate(step.groups):
+                decay = step.rate(position) * ramp * coefficient
                 if 0 < decay < 1:
                     terms |= dict.fromkeys(map(id, updated), math.log1p(-decay))
-        self._stepped.clear()
+            step.groups = ()
         for tensor_id, term in terms.items():
             self._totals[tensor_id] += term
 
@@ -88,15 +123,4 @@ class DecayTracker:
         self._at_start[fragment] = self._at_capture[fragment] if keeps_progress else self._sums(fragment)
 
     def _sums(self, fragment: int) -> list[float]:
-        return [self._totals[tensor_id] for tensor_id in self._tensor_ids[fragment]]
-
-    def _read_rate(self, rate: object, key: tuple[int, int]) -> float:
-        """Return a group's learning rate, or 0 if it has none. A tensor may hold a neighboring step's rate."""
-        if not (isinstance(rate, Tensor) and rate.numel() == 1):
-            return rate if isinstance(rate, int | float) else 0.0
-        if not is_asynchronous(rate.device):
-            return float(rate.detach())
-        if key not in self._host_rates:
-            self._host_rates[key] = torch.zeros((), dtype=rate.dtype, device="cpu", pin_memory=True)
-        # The copy is only queued, so this reads the latest one that has arrived.
-        return float(self._host_rates[key].copy_(rate.detach().reshape(()), non_blocking=True))
+        return [self._totals[key] for key in self._keys[fragment]]

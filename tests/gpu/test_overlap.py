@@ -64,6 +64,7 @@ def test_the_decay_of_a_rate_on_the_device_is_tracked_without_waiting_for_it() -
     model.weight.grad = torch.zeros_like(model.weight)
     optimizer = torch.optim.AdamW(model.parameters(), lr=torch.tensor(0.01).cuda(), weight_decay=0.1)
     tracker = DecayTracker(LocalModel(model, balanced_plan(layout_of(model), 1)))
+    tracker.add_optimizer(optimizer)
     for _ in range(10):
         keep_busy(0.02)
         before = host_waits()

@@ -57,7 +57,7 @@ class Wrapper(Optimizer):
         self.inner.step()
 
 
-@pytest.mark.parametrize("make", [AdamW, partial(AdamW, fused=True), SGD, Wrapper])
+@pytest.mark.parametrize("make", [AdamW, partial(AdamW, fused=True), torch.optim.Adafactor, Wrapper])
 @pytest.mark.parametrize("as_rate", [float, torch.tensor])
 def test_the_shares_follow_a_schedule(make: Callable[..., Optimizer], as_rate: Callable[[float], Any]) -> None:
     model = two_tensors()
@@ -104,6 +104,14 @@ def test_steps_that_a_gradient_scaler_skips_add_no_decay(*, fused: bool) -> None
         optimizer.zero_grad()
         lone.session.step(tokens=1)
     assert_true_shares(lone, capture(lone, lambda: train(lone, [optimizer])))
+
+
+def test_an_optimizer_that_is_created_after_the_join_has_shares() -> None:
+    model = two_tensors()
+    lone = Lone(model, AdamW(model.parameters()))
+    later = AdamW(model.parameters(), lr=0.01, weight_decay=0.1)
+    train(lone, [later], 3)
+    assert_true_shares(lone, capture(lone, lambda: train(lone, [later])))
 
 
 def test_master_weights_have_shares() -> None:
@@ -205,6 +213,16 @@ def test_an_optimizer_that_rescales_its_rate_has_no_shares(make: Callable[..., O
     assert answer.decay_shares == ()
 
 
+@pytest.mark.parametrize("make", [SGD, torch.optim.Adam, torch.optim.Adagrad, torch.optim.RMSprop, torch.optim.RAdam])
+def test_an_l2_penalty_has_no_shares(make: Callable[..., Optimizer]) -> None:
+    model = two_tensors()
+    optimizer = make(model.parameters(), lr=0.01, weight_decay=0.1)
+    lone = Lone(model, optimizer)
+    answer = capture(lone, lambda: train(lone, [optimizer]))
+    assert model[0][0] < 1
+    assert answer.decay_shares == ()
+
+
 def test_the_shares_include_a_warm_up_that_is_hidden_from_the_groups() -> None:
     model = two_tensors()
     optimizer = AdamW(model.parameters(), weight_decay=0.1)
@@ -235,7 +253,7 @@ def test_a_step_with_unusable_hyperparameters_adds_no_decay(group: dict[str, Any
 
 def test_a_fragment_with_too_many_tensors_for_a_message_has_no_shares() -> None:
     model = nn.ParameterList([torch.ones(1) for _ in range(MAX_DECAY_SHARES + 1)])
-    optimizer = SGD(model.parameters(), lr=0.01, weight_decay=0.1)
+    optimizer = AdamW(model.parameters(), lr=0.01, weight_decay=0.1)
     lone = Lone(model, optimizer)
 
     def step() -> None:
@@ -244,6 +262,20 @@ def test_a_fragment_with_too_many_tensors_for_a_message_has_no_shares() -> None:
         lone.session.step(tokens=1)
 
     assert capture(lone, step).decay_shares == ()
+
+
+def test_optimizers_that_step_in_any_order_are_compiled_once() -> None:
+    model = nn.ParameterList([torch.ones(8) for _ in range(3)])
+    optimizers = [OnlyDecay([parameter], {"lr": torch.tensor(0.01), "weight_decay": 0.1}) for parameter in model]
+    lone = Lone(model, optimizers)
+    compilations = CompileCounter()
+    step_optimizer = torch.compile(lambda optimizer: optimizer.step(), backend=compilations)
+    backward(model, 0.0)
+    for order in ([0, 1, 2], [1, 2], [2], [0, 2], [0, 0, 1, 1, 2, 2]):
+        for index in order:
+            step_optimizer(optimizers[index])
+        lone.session.step(tokens=1)
+    assert compilations.frame_count == len(optimizers)
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # of an import in the compiler

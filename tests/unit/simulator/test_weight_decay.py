@@ -12,8 +12,8 @@ from own_learners import OwnLearner, run_of
 from torch import nn
 
 STEPS = 96
-RATE = 0.001
-WEIGHT_DECAY = 2.0
+RATE = 0.02
+WEIGHT_DECAY = 0.1
 WIDTH = 128
 
 
@@ -30,12 +30,12 @@ class NoisyLearner(OwnLearner):
 
     def __init__(self, seed: int, rate: float) -> None:
         model = initial_model()
-        super().__init__(model, torch.optim.SGD(model.parameters(), lr=rate, weight_decay=WEIGHT_DECAY))
+        super().__init__(model, torch.optim.AdamW(model.parameters(), rate, (0.0, 0.95), weight_decay=WEIGHT_DECAY))
         self._generator = torch.Generator().manual_seed(seed)
 
     def train(self) -> int:
         for parameter in list(self.model.parameters())[:-1]:
-            parameter.grad = 20 * torch.randn(WIDTH, WIDTH, generator=self._generator)
+            parameter.grad = torch.randn(WIDTH, WIDTH, generator=self._generator)
         self.optimizer.step()
         return 1
 
