@@ -98,6 +98,7 @@ class MeshCore(LearnerCore):
         wait_for(capture.ready)
         own_codec = CODECS[fragment.codec(codec)]
         if own_codec.block_bytes:
+            # Only rank 0's shards are checked, so a tensor of which it holds nothing keeps its share.
             capture = with_plausible_decay(self.others.own_part(fragment), capture)
             return delta_chunks(self.me, own_codec.name, capture, self.others.encode(fragment, own_codec, capture))
         theta, anchor = self.others.captured(fragment, capture)

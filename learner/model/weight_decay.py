@@ -32,14 +32,20 @@ GroupStep = tuple[Any, float, list[Tensor]]
 """One step of a parameter group: its learning rate, its weight decay, and the tensors that were updated."""
 
 
-def decoupled_decay(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> float:
+def has_other_decay(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether the name of an optimizer's class, or of a base class, shows that it does not decay like AdamW."""
+    names = [base.__name__.lower() for base in type(optimizer).__mro__]
+    is_old_adam = names[0] == "adam" and "decoupled_weight_decay" not in optimizer.param_groups[0]  # PyTorch 2.6
+    return is_old_adam or any(part in name for name in names for part in L2_OPTIMIZERS + RESCALING_OPTIMIZERS)
+
+
+def decoupled_decay(group: Mapping[str, Any]) -> float:
     """Return a group's `weight_decay` if a step multiplies its tensors by 1 - lr * weight_decay, and otherwise 0."""
-    name = type(optimizer).__name__.lower()
-    is_other_kind = any(part in name for part in L2_OPTIMIZERS + RESCALING_OPTIMIZERS)
-    is_decoupled = group.get("decoupled_weight_decay", name != "adam")  # PyTorch 2.6's Adam lacks this option
+    is_sgd = "dampening" in group  # a wrapper has a name of its own, but shares the groups of its optimizer
+    is_decoupled = group.get("decoupled_weight_decay", group.get("weight_decouple", not is_sgd))
     is_rescaled = group.get("scale_parameter")  # an option of Adafactor
     coefficient = group.get("weight_decay")
-    if is_other_kind or is_rescaled or not is_decoupled or not isinstance(coefficient, int | float):
+    if is_rescaled or not is_decoupled or not isinstance(coefficient, int | float):
         return 0.0
     return coefficient
 
@@ -48,6 +54,7 @@ def decoupled_decay(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) 
 class _OptimizerStep:
     """An optimizer's latest step."""
 
+    is_tracked: bool
     groups: Sequence[GroupStep] = ()
     """Its groups with weight decay; empty once they have been counted."""
     host_rates: dict[int, Tensor] = field(default_factory=dict)
@@ -83,19 +90,20 @@ class DecayTracker:
         self._steps: dict[int, _OptimizerStep] = {}
 
     def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        self._steps[id(optimizer)] = _OptimizerStep()
+        self._steps[id(optimizer)] = _OptimizerStep(is_tracked=not has_other_decay(optimizer))
 
     def saw_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Record an optimizer's step, while its gradients still exist. A tensor without one is not decayed.
 
         torch.compile traces this method. It only sets an attribute: updating a sum or a dict would recompile it.
         """
+        step = self._steps[id(optimizer)]
         groups = []
         for group in optimizer.param_groups:
-            if coefficient := decoupled_decay(optimizer, group):
+            if step.is_tracked and (coefficient := decoupled_decay(group)):
                 updated = [tensor for tensor in group["params"] if tensor.grad is not None]
                 groups.append((group.get("lr"), coefficient, updated))
-        self._steps[id(optimizer)].groups = groups
+        step.groups = groups
 
     def end_step(self, ramp: float) -> None:
         """Add the step's decay to the sums. Each tensor counts once, because a wrapper repeats its optimizer's step.

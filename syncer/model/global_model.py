@@ -244,7 +244,7 @@ class GlobalModel:
                 gain = gain_for(weights, steps, self.settings.flatten_gain)
                 samples = flatten_update(part, delta, gain, pool, previous=samples)
             if any(decays):
-                remaining = decayed(part, old, mean_decay(decays, weights, scale, clips))
+                remaining = decayed(part, old, mean_decay(decays, weights, scale, clips))  # a copy, so it can be reused
                 delta.add_(torch.sub(old, remaining, out=remaining))
             step = optimizer.encoded_step(
                 part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec, pool=pool

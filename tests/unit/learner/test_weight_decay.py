@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -49,8 +50,8 @@ def assert_true_shares(lone: Lone, answer: Capture) -> None:
 class Wrapper(Optimizer):
     """Shares the groups of another optimizer, as Lookahead does. PyTorch reports the steps of both."""
 
-    def __init__(self, parameters: Any, **options: Any) -> None:
-        self.inner = AdamW(parameters, **options)
+    def __init__(self, parameters: Any, inner: Callable[..., Optimizer] = AdamW, **options: Any) -> None:
+        self.inner = inner(parameters, **options)
         super().__init__(self.inner.param_groups, {})
 
     def step(self) -> None:  # type: ignore[override]
@@ -213,7 +214,13 @@ def test_an_optimizer_that_rescales_its_rate_has_no_shares(make: Callable[..., O
     assert answer.decay_shares == ()
 
 
-@pytest.mark.parametrize("make", [SGD, torch.optim.Adam, torch.optim.Adagrad, torch.optim.RMSprop, torch.optim.RAdam])
+class Renamed(torch.optim.RMSprop):
+    pass
+
+
+@pytest.mark.parametrize(
+    "make", [SGD, torch.optim.Adam, torch.optim.Adagrad, torch.optim.RAdam, Renamed, partial(Wrapper, inner=SGD)]
+)
 def test_an_l2_penalty_has_no_shares(make: Callable[..., Optimizer]) -> None:
     model = two_tensors()
     optimizer = make(model.parameters(), lr=0.01, weight_decay=0.1)
@@ -264,27 +271,34 @@ def test_a_fragment_with_too_many_tensors_for_a_message_has_no_shares() -> None:
     assert capture(lone, step).decay_shares == ()
 
 
-def test_optimizers_that_step_in_any_order_are_compiled_once() -> None:
+@pytest.fixture
+def compilations() -> CompileCounter:
+    """A compiler backend that counts its calls."""
+    gc.collect()  # the hooks of earlier tests' sessions are traced too, so their later removal would recompile
+    return CompileCounter()
+
+
+def test_the_order_in_which_optimizers_step_causes_no_recompilation(compilations: CompileCounter) -> None:
     model = nn.ParameterList([torch.ones(8) for _ in range(3)])
     optimizers = [OnlyDecay([parameter], {"lr": torch.tensor(0.01), "weight_decay": 0.1}) for parameter in model]
     lone = Lone(model, optimizers)
-    compilations = CompileCounter()
     step_optimizer = torch.compile(lambda optimizer: optimizer.step(), backend=compilations)
     backward(model, 0.0)
-    for order in ([0, 1, 2], [1, 2], [2], [0, 2], [0, 0, 1, 1, 2, 2]):
+    counts = []
+    for order in ([0, 1, 2], [0, 1, 2], [1, 2], [2], [0, 2], [0, 0, 1, 1, 2, 2]):
         for index in order:
             step_optimizer(optimizers[index])
         lone.session.step(tokens=1)
-    assert compilations.frame_count == len(optimizers)
+        counts.append(compilations.frame_count)
+    assert counts[-1] == counts[1] > 0
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # of an import in the compiler
-def test_a_compiled_optimizer_is_not_recompiled_as_its_decay_adds_up() -> None:
+def test_a_compiled_optimizer_is_not_recompiled_as_its_decay_adds_up(compilations: CompileCounter) -> None:
     model = two_tensors()
     rate = torch.tensor(0.01)
     optimizer = AdamW(model.parameters(), lr=rate, weight_decay=0.1)
     lone = Lone(model, optimizer)
-    compilations = CompileCounter()
 
     @torch.compile(backend=compilations)
     def step_optimizer() -> None:
