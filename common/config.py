@@ -294,8 +294,8 @@ class RunSettings(Settings):
     """Number of rounds that may be open at once (tau), in addition to those that the measured latency and lead times
     require. Must be less than --fragments, or 1 with a single fragment."""
     max_lead: float = setting(0.5, at_least=0, at_most=0.9)
-    """Maximum head start for a distant or slow learner, which is called before the others, as a fraction of
-    --sync-every. 0 = the published method: all learners are called together, and --overlap is fixed."""
+    """Maximum head start for a distant or slow learner, which is asked before the others, as a fraction of
+    --sync-every. 0 = the published method: all learners are asked together, and --overlap is fixed."""
     codec_up: CodecName = "int4"
     """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.52."""
     codec_down: CodecName = "int4"

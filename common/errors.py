@@ -125,7 +125,7 @@ class LimitReached(DilocoError):
 class MergeFailed(DilocoError):
     """Merging a fragment's outer gradients did not produce a usable version.
 
-    This error is never fatal: the global model is unchanged, and the syncer calls the fragment again.
+    This error is never fatal: the global model is unchanged, and the syncer requests new deltas.
     """
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from ..common.errors import Diverged, Orphaned, RunStopped
 from ..common.log import get_logger
-from ..common.net.messages import Call
+from ..common.net.messages import DeltaRequest
 from ..common.process import outcome
 from ..common.run.folder import Setup
 from .checks.site_buffers import SiteBufferCheck
@@ -39,7 +39,7 @@ _EARLY = (
 class BoundaryHandler:
     """Does the work between two steps: loads received fragments, copies requested ones, and detects the run's end.
 
-    After a non-finite loss or capture, the learner is *resetting*: it answers no calls until the network thread has
+    After a non-finite loss or capture, the learner is *resetting*: it answers no requests until the network thread has
     fetched the whole global model again, which then replaces all local progress.
 
     Attributes:
@@ -157,8 +157,8 @@ class BoundaryHandler:
             return None
         # The weights are left as they are. An arrival would have overwritten its fragment, so that work is dropped.
         overwritten = {arrival.fragment for arrival in pending.arrivals}
-        calls = tuple(call for call in pending.calls if call.fragment not in overwritten)
-        self._tape.boundary(self._counters.now, (), answered=self._answer(calls))
+        requests = tuple(request for request in pending.requests if request.fragment not in overwritten)
+        self._tape.boundary(self._counters.now, (), answered=self._answer(requests))
         deadline = (preempted_at or now) + self._link.config.notice_seconds
         if not (self._is_resetting or pending.nonfinite):
             self._exchange.hand_in(deadline, overwritten)
@@ -173,7 +173,7 @@ class BoundaryHandler:
             self._begin_reset()
         self._recorder.publish(is_idle=is_idle)
         room = None if pending.preempted else pending.capture_room  # a preempted learner cannot answer later
-        answered = self._answer(pending.calls, is_idle=is_idle, room=room)
+        answered = self._answer(pending.requests, is_idle=is_idle, room=room)
         if pending.tokens is not None or pending.arrivals or answered:
             self._tape.boundary(self._counters.now, pending.arrivals, reset=pending.reset, answered=answered)
 
@@ -186,10 +186,12 @@ class BoundaryHandler:
         if pending.reset and self._is_resetting:
             self._end_reset()
 
-    def _answer(self, calls: tuple[Call, ...], *, is_idle: bool = False, room: int | None = None) -> list[Call]:
-        if not calls or self._is_resetting:
+    def _answer(
+        self, requests: tuple[DeltaRequest, ...], *, is_idle: bool = False, room: int | None = None
+    ) -> list[DeltaRequest]:
+        if not requests or self._is_resetting:
             return []
-        answered = self._exchange.answer(calls, is_idle=is_idle, room=room)
+        answered = self._exchange.answer(requests, is_idle=is_idle, room=room)
         if answered:
             self._link.wake()
         return answered

@@ -1,4 +1,4 @@
-"""At a step boundary, adopts the fragments that have arrived and captures those that the syncer has called for."""
+"""At a step boundary, adopts the fragments that have arrived and captures those that the syncer has requested."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 from torch.profiler import record_function
 
-from ..common.net.messages import Call
+from ..common.net.messages import DeltaRequest
 from ..common.tensors.device import synchronize, wait_for
 from .model.local_model import LocalModel
 from .model.weight_decay import DecayTracker
@@ -84,23 +84,25 @@ class ModelExchange:
         """Undo any training since `load_final`."""
         self.load_final(self.anchors)
 
-    def answer(self, calls: Sequence[Call], *, is_idle: bool = False, room: int | None = None) -> list[Call]:
+    def answer(
+        self, requests: Sequence[DeltaRequest], *, is_idle: bool = False, room: int | None = None
+    ) -> list[DeltaRequest]:
         """Copy and queue for upload each requested fragment that is ready. Return the requests that were answered.
 
-        A run ends by calling all fragments at once, and their copies would take as much memory as the model. So only
-        `room` final calls are answered, or all if it is None. The rest are answered once the network thread has taken
-        the previous copy.
+        A run ends by requesting all fragments at once, and their copies would take as much memory as the model. So only
+        `room` final requests are answered, or all if it is None. The rest are answered once the network thread has
+        taken the previous copy.
         """
-        ready = [call for call in calls if self.counters.may_answer(call, is_idle=is_idle)]
+        ready = [request for request in requests if self.counters.may_answer(request, is_idle=is_idle)]
         # A round waits only briefly after its first delta, so all learners must answer in the same order.
-        final = sorted((call for call in ready if call.is_final), key=lambda call: call.round_id)
-        wanted = [call for call in ready if not call.is_final] + final[:room]
-        for call in wanted:
-            capture = self._capture(call)
-            if call.is_final:
+        final = sorted((request for request in ready if request.is_final), key=lambda request: request.round_id)
+        wanted = [request for request in ready if not request.is_final] + final[:room]
+        for request in wanted:
+            capture = self._capture(request)
+            if request.is_final:
                 wait_for(capture.ready)  # this frees its device memory before the next copy, and delays no step
-            if self._keeps_capture(call):
-                self._captures[call.fragment] = capture
+            if self._keeps_capture(request):
+                self._captures[request.fragment] = capture
             self._mailbox.put_capture(capture)
         return wanted
 
@@ -110,8 +112,9 @@ class ModelExchange:
         Fragments in `overwritten` are skipped. The model must not change until the link's `leave` has returned.
         """
         synchronize(self.local_model.devices)  # that thread does not use the training stream
-        calls = [call for call in self.counters.last_calls(self.settings.run) if call.fragment not in overwritten]
-        self._mailbox.hand_in(UnmergedWork(calls, self._capture, deadline))
+        unmerged = self.counters.last_requests(self.settings.run)
+        requests = [request for request in unmerged if request.fragment not in overwritten]
+        self._mailbox.hand_in(UnmergedWork(requests, self._capture, deadline))
 
     def _write(self, arrival: Arrival, *, may_keep_progress: bool) -> Counts | None:
         """Apply a fragment received from the syncer to the model, keeping recent local training if that is allowed.
@@ -145,17 +148,17 @@ class ModelExchange:
         was_merged = arrival.own == capture.until
         return was_merged and not self.plan.fragments[arrival.fragment].is_averaged
 
-    def _keeps_capture(self, call: Call) -> bool:
-        """Return whether a rebase may need the copy that answers `call`. No training follows a final call."""
-        return self.settings.rebases and not call.is_final
+    def _keeps_capture(self, request: DeltaRequest) -> bool:
+        """Return whether a rebase may need the copy that answers `request`. No training follows a final request."""
+        return self.settings.rebases and not request.is_final
 
-    def _capture(self, call: Call) -> Capture:
-        fragment = self.plan.fragments[call.fragment]
-        anchor = self.anchors[call.fragment]
-        is_read = self._mailbox.sends(call.fragment) or self._keeps_capture(call)
+    def _capture(self, request: DeltaRequest) -> Capture:
+        fragment = self.plan.fragments[request.fragment]
+        anchor = self.anchors[request.fragment]
+        is_read = self._mailbox.sends(request.fragment) or self._keeps_capture(request)
         theta = self.local_model.new_buffer(fragment.length if is_read else 0)
         with record_function("diloco::capture"):
             ready = self.local_model.capture(fragment, theta) if is_read else ()
-        since, until = self.counters.captured(call)
-        decay_shares = self.decay.capture(call.fragment) if self.settings.separates_decay else ()
-        return Capture(call, anchor.version, anchor.vector, theta, since, until, ready, decay_shares)
+        since, until = self.counters.captured(request)
+        decay_shares = self.decay.capture(request.fragment) if self.settings.separates_decay else ()
+        return Capture(request, anchor.version, anchor.vector, theta, since, until, ready, decay_shares)

@@ -1,7 +1,7 @@
 """Public API of a training script: join(), and the Session whose step() is called after each optimizer step.
 
 A learner has two threads. The training thread is the script's own: in step(), it counts the step, adopts the fragments
-that have arrived, and captures the fragments that the syncer has called for. The network thread (net/link.py) does all
+that have arrived, and captures the fragments that the syncer has requested. The network thread (net/link.py) does all
 encoding and I/O. They communicate through the mailbox (state/mailbox.py), so training waits for the network only after
 its last step. The network thread reads the model itself only while the training thread blocks in join() or close().
 
@@ -525,7 +525,7 @@ class Session:
         self._feed.tally_rows(batch)
         self._exchange.decay.end_step(self._local_state.ramp)
 
-        # 2. Adopt the fragments that have arrived, and capture those that the syncer has called for.
+        # 2. Adopt the fragments that have arrived, and capture those that the syncer has requested.
         pending = self._lockstep.boundary(step.tokens, finite=step.is_finite)
         self._evaluated = None
         with self._leaving_if_out_of_memory():

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from ..common.net.messages import Call
+from ..common.net.messages import DeltaRequest
 from ..common.run.tape import TapeWriter
 from .state.counters import Counts
 from .state.identity import Identity
@@ -51,7 +51,7 @@ class LearnerTape:
         return progress
 
     def boundary(
-        self, now: Counts, arrivals: Sequence[Arrival], *, reset: bool = False, answered: Sequence[Call] = ()
+        self, now: Counts, arrivals: Sequence[Arrival], *, reset: bool = False, answered: Sequence[DeltaRequest] = ()
     ) -> None:
         """Record for replay the fragments loaded and the delta requests answered at the step count `now`."""
         if self._writer is None:
@@ -66,7 +66,7 @@ class LearnerTape:
         if reset:
             row["reset"] = True
         if answered:
-            row["captured"] = [[call.round_id, call.attempt, call.fragment] for call in answered]
+            row["captured"] = [[request.round_id, request.attempt, request.fragment] for request in answered]
         self._writer.write("boundary", **row)
 
     def close(self, *, finished: bool) -> None:

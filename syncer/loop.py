@@ -606,7 +606,7 @@ class Syncer:
         telemetry = self.telemetry
         model_bytes = core.store.payload_bytes["model_bytes"]
         outage = self._flush_log(core)
-        if not self.finished:  # announce that no call is open, so that leaving learners stop waiting for receipts
+        if not self.finished:  # announce that no round is open, so that leaving learners stop waiting for receipts
             self.transport.send(core.heartbeat(self.clock.now()), Plane.CONTROL)
         if not outage:
             self._take_evaluations(core)

@@ -8,7 +8,7 @@ MEANINGS = {
     "attempt": "it arrived after the syncer had started a newer attempt",
     "duplicate": "the same answer was accepted before",
     "empty": "it covers 0 tokens or 0 steps, and session.step(tokens=...) must count what was trained on",
-    "late": "it arrived after its call was closed",
+    "late": "it arrived after its round had closed",
     "overlap": "it covers work that was already merged",
     "stale": "it is based on a version that is no longer kept",
     "stranger": "its sender is not a member",

@@ -76,7 +76,7 @@ def sync_every_for_uplink(upload_steps: float, response_steps: float) -> int:
 
     Args:
         upload_steps: Global steps that it takes to upload one delta of every fragment.
-        response_steps: Global steps that it takes to answer one call.
+        response_steps: Global steps that it takes to answer one request.
     """
     return math.ceil(max(UPLINK_HEADROOM * upload_steps, RESPONSES_PER_CYCLE * response_steps))
 

@@ -20,7 +20,7 @@ from ..errors import Malformed, ProtocolMismatch
 from ..schema import parse, to_builtins
 from ..tensors.fragments import Layout, TensorSpec
 from ..version import __version__
-from .messages import MAX_CALLS, MESSAGES, PROTOCOL, Chunked, Message, Upload
+from .messages import MAX_OPEN_REQUESTS, MESSAGES, PROTOCOL, Chunked, Message, Upload
 
 try:
     from isal.isal_zlib import crc32  # gives the same value as zlib's, in a fifth of the time
@@ -166,27 +166,28 @@ def _check_chunk(message: Chunked) -> None:
 
 
 HEADER_BYTES = 8192
-"""Upper bound of a header without the fields that grow with the run: fragments, learners, calls."""
-CALL_BYTES = 256
-NAMED_IN_CALL_BYTES = 96
+"""Upper bound of a header without the fields that grow with the run: fragments, learners, delta requests."""
+REQUEST_BYTES = 256
+NAMED_IN_REQUEST_BYTES = 96
 NAMED_IN_UPDATE_BYTES = 72
-"""Upper bounds of encoded sizes, for computing how many learners fit into a message. A Call takes CALL_BYTES, plus
-NAMED_IN_CALL_BYTES for each learner that it lists. An Update takes NAMED_IN_UPDATE_BYTES for each contributor."""
+"""Upper bounds of encoded sizes, which limit how many learners fit into a message. A DeltaRequest takes REQUEST_BYTES,
+plus NAMED_IN_REQUEST_BYTES per learner that it lists. An Update takes NAMED_IN_UPDATE_BYTES per contributor."""
 ASSIGNMENT_BYTES = 576
 """Upper bound of the bytes that one `LearnerAssignment` takes in a syncer's heartbeat, if it has one reader."""
 
 
-def most_calls(fragments: int, learners: int) -> int:
-    """Return how many pending delta requests (Calls) fit into a syncer's heartbeat, if each lists `learners` names."""
+def most_requests(fragments: int, learners: int) -> int:
+    """Return how many pending delta requests fit into a syncer's heartbeat, if each lists `learners` names."""
     room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments - ASSIGNMENT_BYTES * learners
-    return max(0, min(MAX_CALLS, room // (CALL_BYTES + NAMED_IN_CALL_BYTES * learners)))
+    return max(0, min(MAX_OPEN_REQUESTS, room // (REQUEST_BYTES + NAMED_IN_REQUEST_BYTES * learners)))
 
 
-def most_learners(fragments: int, calls: int) -> int:
-    """Return the most learners that a run's messages have room to list, with `calls` delta requests pending."""
+def most_learners(fragments: int, requests: int) -> int:
+    """Return the most learners that a run's messages have room to list, with that many delta `requests` open."""
     room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
     in_update = (MESSAGE_BYTES - CHUNK_BYTES - HEADER_BYTES) // NAMED_IN_UPDATE_BYTES
-    return max(1, min(in_update, (room - calls * CALL_BYTES) // (calls * NAMED_IN_CALL_BYTES + ASSIGNMENT_BYTES)))
+    in_heartbeat = (room - requests * REQUEST_BYTES) // (requests * NAMED_IN_REQUEST_BYTES + ASSIGNMENT_BYTES)
+    return max(1, min(in_update, in_heartbeat))
 
 
 def chunk_count(size: int) -> int:

@@ -49,8 +49,8 @@ WarningNotice = Literal[
 WARNING_NOTICES: tuple[WarningNotice, ...] = get_args(WarningNotice)
 """The kinds of Notice that a learner only logs, as events of the same name."""
 NoticeKind = Literal["reset", "membership_lost", "name_taken", "refused", "run_stopped", WarningNotice]
-MAX_CALLS = 1_000
-"""Maximum number of pending delta requests (Calls) that one SyncerHeartbeat repeats."""
+MAX_OPEN_REQUESTS = 1_000
+"""Maximum number of pending delta requests that one SyncerHeartbeat repeats."""
 FETCH_WINDOW = 16
 """Maximum number of payload chunks that a learner can request in one Fetch message."""
 RECEIPT_CHUNKS = 4096
@@ -219,7 +219,7 @@ class Upload(Identified, Chunked):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Call(Message, kind="call"):
+class DeltaRequest(Message, kind="call"):
     """Syncer -> all: requests a Delta of one fragment from each learner that has new training progress on it."""
 
     term: Count
@@ -233,9 +233,9 @@ class Call(Message, kind="call"):
     contributors: PerLearner[Who] = ()
     """The learners whose deltas were merged into `version`. Each of them must adopt that version before it answers."""
     deferred: PerLearner[Name] = ()
-    """Learners that must not send their delta yet. The Call is repeated without a name when its turn comes."""
+    """Learners that must not send their delta yet. The request is repeated without a name once it is due."""
     is_final: bool = False
-    """Whether this is the fragment's last round. The run then needs no more steps, and calls all fragments at once."""
+    """Whether this is the fragment's last round. The run then needs no more steps, and requests all fragments."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -272,8 +272,8 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     """Seconds per global step: the learners' median step time, weighted by token rate; 0 = not known yet."""
     versions: PerFragment[Count] = ()
     """Current version of each fragment; empty until the syncer has the initial model."""
-    calls: Annotated[tuple[Call, ...], Meta(max_length=MAX_CALLS)] = ()
-    """All pending requests for deltas, repeated for learners that missed a Call."""
+    calls: Annotated[tuple[DeltaRequest, ...], Meta(max_length=MAX_OPEN_REQUESTS)] = ()
+    """All pending delta requests, repeated for learners that missed one. The field's name is part of the protocol."""
     settings: SettingsMap = field(default_factory=dict)
     """The run's `RunSettings`, as a map."""
     task: SettingsMap = field(default_factory=dict)
@@ -606,7 +606,7 @@ MESSAGES: dict[str, type[Message]] = {
     cls.KIND: cls
     for cls in (
         SyncerHeartbeat,
-        Call,
+        DeltaRequest,
         Hello,
         Welcome,
         Notice,

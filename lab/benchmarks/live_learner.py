@@ -62,7 +62,7 @@ class TimedSession:
     """Times session.step() against plain copies of the model's fragments out and in.
 
     Copies are timed in every third step and session.step() in the others. Both run right after training, where cold
-    caches make them twice as slow. Alternating steps would not work: the syncer calls for a fragment every fourth step,
+    caches make them twice as slow. Alternating steps would not work: the syncer requests a fragment every fourth step,
     so all captures might fall into untimed steps.
     """
 

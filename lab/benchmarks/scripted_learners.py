@@ -13,8 +13,8 @@ import zmq
 from decoupled_diloco.common.net.channels import Endpoint
 from decoupled_diloco.common.net.frames import pack_layout, split
 from decoupled_diloco.common.net.messages import (
-    Call,
     Delta,
+    DeltaRequest,
     Hello,
     LearnerHeartbeat,
     SyncerHeartbeat,
@@ -31,13 +31,13 @@ BULK_MESSAGES = 16
 REPORT_SECONDS = 0.5
 """Interval between Hellos, and between reports."""
 STEP_SECONDS, SLOWEST_STEP_SECONDS = 1e-4, 30.0
-"""Reported durations of an inner step. The typical one is so short that the syncer never waits before the next call.
-One learner reports a long one, since a call is repeated after twice the slowest learner's step."""
+"""Reported durations of an inner step. The typical one is so short that the syncer never waits before the next request.
+One learner reports a long one, since a request is repeated after twice the slowest learner's step."""
 POLL_MS = 5
 
 
 class ScriptedLearner:
-    """One learner: it answers each call at once."""
+    """One learner: it answers each request at once."""
 
     def __init__(
         self, control: PublishSocket, bulk: PublishSocket, name: str, step_seconds: float, hello: dict[str, Any]
@@ -46,7 +46,7 @@ class ScriptedLearner:
         self._me = {"run": hello.pop("run"), "name": name, "incarnation": 1}
         self._hello, self._steps, self._due = hello, 0, 0.0
         self._answers: dict[int, Iterator[Delta]] = {}
-        """Fragment -> what is left to send of the answer to its newest call."""
+        """Fragment -> what is left to send of the answer to its newest request."""
         self._unsent: Delta | None = None
         self._started_at = time.monotonic()
         """The reported steps follow the clock, because the syncer checks step times against them."""
@@ -54,15 +54,15 @@ class ScriptedLearner:
         """The newest round, which it reports as the global step. That is exact if H = P."""
         self.has_joined = False
 
-    def answer(self, call: Call, chunks: list[dict[str, Any]]) -> None:
+    def answer(self, request: DeltaRequest, chunks: list[dict[str, Any]]) -> None:
         self._steps += 1
-        self._round_id = max(self._round_id, call.round_id)
+        self._round_id = max(self._round_id, request.round_id)
         fields = self._me | {
-            "term": call.term,
-            "round_id": call.round_id,
-            "attempt": call.attempt,
-            "fragment": call.fragment,
-            "base_version": call.version,
+            "term": request.term,
+            "round_id": request.round_id,
+            "attempt": request.attempt,
+            "fragment": request.fragment,
+            "base_version": request.version,
             "tokens_from": self._steps - 1,
             "tokens_to": self._steps,
             "steps_from": self._steps - 1,
@@ -70,7 +70,7 @@ class ScriptedLearner:
             "codec": "int4",
         }
         self._due = 0.0  # the syncer counts no work that was not reported
-        self._answers[call.fragment] = (Delta(**fields, **chunk) for chunk in chunks)
+        self._answers[request.fragment] = (Delta(**fields, **chunk) for chunk in chunks)
 
     def send(self, term: int) -> bool:
         """Send any due report and one chunk of an answer. Returns whether more could be sent immediately."""
@@ -115,10 +115,10 @@ class ScriptedLearners:
     def __init__(self, address: Address, run: str, plan: Plan, count: int) -> None:
         """`plan` must have equal fragments, since all answers share one payload. `count` must be at least 2."""
         self.newest_round = -1
-        """Newest round called so far. All earlier rounds are merged, except the open ones."""
+        """Newest round requested so far. All earlier rounds are merged, except the open ones."""
         self.last_round = math.inf
-        """Later calls are not answered."""
-        self._term, self._called = 0, dict[int, tuple[int, int]]()
+        """Later requests are not answered."""
+        self._term, self._requested = 0, dict[int, tuple[int, int]]()
         delta = torch.randn(plan.fragments[0].length, generator=torch.Generator().manual_seed(0)) * 1e-3
         self._chunks = split(CODECS["int4"].encode_delta(delta, torch.zeros_like(delta)).numpy().tobytes())
         hello = {"run": run, "fingerprint": plan.layout.fingerprint, "payload": pack_layout(plan.layout)}
@@ -152,16 +152,18 @@ class ScriptedLearners:
         """Receive all pending messages and send what is possible, or wait a few milliseconds if idle."""
         while (message := self._down.receive()) is not None:
             if isinstance(message, SyncerHeartbeat) and message.term > self._term:
-                self._term, self._called = message.term, {}
+                self._term, self._requested = message.term, {}
                 for learner in self._learners.values():
                     learner.has_joined = False
             elif isinstance(message, Welcome):
                 self._learners[message.name].has_joined |= message.verdict == "welcome"
-            for call in message.calls if isinstance(message, SyncerHeartbeat) else (message,):
-                if isinstance(call, Call) and self._called.get(call.fragment, (-1, 0)) < (call.round_id, call.attempt):
-                    self._called[call.fragment] = call.round_id, call.attempt
-                    self.newest_round = max(self.newest_round, call.round_id)
-                    for learner in self._learners.values() if call.round_id <= self.last_round else ():
-                        learner.answer(call, self._chunks)
+            for request in message.calls if isinstance(message, SyncerHeartbeat) else (message,):
+                if not isinstance(request, DeltaRequest):
+                    continue
+                if self._requested.get(request.fragment, (-1, 0)) < (request.round_id, request.attempt):
+                    self._requested[request.fragment] = request.round_id, request.attempt
+                    self.newest_round = max(self.newest_round, request.round_id)
+                    for learner in self._learners.values() if request.round_id <= self.last_round else ():
+                        learner.answer(request, self._chunks)
         if not sum(learner.send(self._term) for learner in self._learners.values()):
             self._down.socket.poll(POLL_MS, zmq.POLLIN)

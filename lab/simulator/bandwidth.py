@@ -14,9 +14,9 @@ from typing import Any, Literal
 from decoupled_diloco.common.config import HEARTBEAT_SECONDS, RunSettings, TaskSettings
 from decoupled_diloco.common.net.frames import chunk_count, encode
 from decoupled_diloco.common.net.messages import (
-    Call,
     Chunked,
     Delta,
+    DeltaRequest,
     Keyframe,
     LearnerHeartbeat,
     Message,
@@ -89,9 +89,9 @@ class Traffic:
     """Bytes of one learner as its sockets count them: frames, without the overhead of ZeroMQ and TCP."""
 
     up_a_round: float
-    """One answered call: the delta."""
+    """One answered request: the delta."""
     down_a_round: float
-    """The call, and the merged fragment."""
+    """The request, and the merged fragment."""
     up_a_second: float
     """The learner's heartbeats."""
     down_a_second: float
@@ -115,7 +115,7 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
     incarnations = [(name, 2**52) for name in names]
     header: dict[str, Any] = {"run": settings.run, "sequence": counter, "term": 1}
     chunked: dict[str, Any] = {"fragment": P - 1, "crc": 2**31, "payload": b""}
-    call = Call(
+    request = DeltaRequest(
         **header,
         round_id=counter,
         t=counter,
@@ -195,7 +195,7 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
         steps=counter,
         step_seconds=0.1,
         versions=(counter,) * P,
-        calls=(call,),
+        calls=(request,),
         settings=settings.to_map(),
         task=task.to_map() if task else {},
         fingerprint=digest,
@@ -204,7 +204,7 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
     )
     return Traffic(
         up_a_round=sum(up) / P,
-        down_a_round=sum(down) / P + message_bytes(call),
+        down_a_round=sum(down) / P + message_bytes(request),
         up_a_second=message_bytes(learner_heartbeat) / HEARTBEAT_SECONDS,
         down_a_second=2 * message_bytes(heartbeat) / HEARTBEAT_SECONDS,
         keyframes=keyframes,

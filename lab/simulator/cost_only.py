@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from concurrent.futures import Executor
 from typing import Any
 
-from decoupled_diloco.common.net.messages import Call, Delta, Keyframe, Message, Update
+from decoupled_diloco.common.net.messages import Delta, DeltaRequest, Keyframe, Message, Update
 from decoupled_diloco.common.tensors.fragments import Fragment
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.protocol.public_model import PublicModel
@@ -38,15 +38,15 @@ class CountingCore(VirtualCore):
         return CountingCopy(self._sizes, self.vectors, *arguments)
 
     def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
-        since, until, call = capture.since, capture.until, capture.call
+        since, until, request = capture.since, capture.until, capture.request
         return [
             Delta(
                 run=self.me.run,
                 name=self.me.name,
                 incarnation=self.me.incarnation,
-                term=call.term,
-                round_id=call.round_id,
-                attempt=call.attempt,
+                term=request.term,
+                round_id=request.round_id,
+                attempt=request.attempt,
                 fragment=fragment.index,
                 base_version=capture.base_version,
                 tokens_from=since.tokens,
@@ -85,7 +85,7 @@ class CountingStore(FragmentStore):
         return Contribution.announced(delta)
 
     def merge(self, closed: ClosedRound, weighting: Weighting, pool: Executor | None = None) -> MergeResult:  # noqa: ARG002
-        return self._next_version(closed.call.fragment)
+        return self._next_version(closed.round.fragment)
 
     def replay(self, first: Update, payload: memoryview, entry: int) -> None:  # noqa: ARG002
         self._advance(self._next_version(first.fragment), entry)
@@ -142,9 +142,9 @@ class CountingTrainee:
         for arrival in pending.arrivals:
             self._adopt(arrival, reset=pending.reset)
         self._report(is_idle=is_idle)
-        answered = [call for call in pending.calls if self._counters.may_answer(call, is_idle=is_idle)]
-        for call in answered:
-            self._mailbox.put_capture(self._capture(call))
+        answered = [request for request in pending.requests if self._counters.may_answer(request, is_idle=is_idle)]
+        for request in answered:
+            self._mailbox.put_capture(self._capture(request))
         self._finished = pending.final is not None
         is_first_timed_step = self._counters.now.steps == 2
         has_news = answered or self._finished or is_idle or is_first_timed_step
@@ -157,14 +157,14 @@ class CountingTrainee:
             self._link.leave("finished" if self._finished else "stopped", 0.0)
             return
         deadline = self._mailbox.preempted_at + self._link.config.notice_seconds
-        self._mailbox.hand_in(UnmergedWork(self._counters.last_calls(self._link.me.run), self._capture, deadline))
+        self._mailbox.hand_in(UnmergedWork(self._counters.last_requests(self._link.me.run), self._capture, deadline))
         self._link.leave("left", 0.0)
 
-    def _capture(self, call: Call) -> Capture:
-        anchor = self._anchors[call.fragment]
-        since, until = self._counters.captured(call)
-        self._captured[call.fragment] = until
-        return Capture(call, anchor.version, anchor.vector, anchor.vector, since, until, ready=())
+    def _capture(self, request: DeltaRequest) -> Capture:
+        anchor = self._anchors[request.fragment]
+        since, until = self._counters.captured(request)
+        self._captured[request.fragment] = until
+        return Capture(request, anchor.version, anchor.vector, anchor.vector, since, until, ready=())
 
     def _adopt(self, arrival: Arrival, *, reset: bool) -> None:
         until = self._captured.pop(arrival.fragment, None)

@@ -28,7 +28,7 @@ EXACT_SECONDS = 2**-10
 """Joins last a multiple of this, which floats hold exactly. Otherwise a rounding error would make a learner of exactly
 half the typical speed slower than that, and no grace window would wait for it."""
 POLLS_PER_STEP = 16
-"""Limits how often an idle learner looks for calls. With long steps, the real rate would slow the simulation down."""
+"""Limits how often an idle learner looks for requests. With long steps, the real rate would slow the simulation."""
 
 
 class Trainee(Protocol):
@@ -123,7 +123,7 @@ class TaskTrainee:
 
 @dataclass
 class DetachedLink:
-    """A session's link without a network: whatever it adopts and is called for is put into its mailbox."""
+    """A session's link without a network: whatever it adopts and is asked for is put into its mailbox."""
 
     me: Identity
     mailbox: Mailbox = field(default_factory=Mailbox)
@@ -235,7 +235,7 @@ class Population:
             self._schedule_step(link, life, late)
 
     def _idle(self, link: VirtualLink, last: Stretch, life: StepStream, late: float, waited: float) -> None:
-        """Answer calls until the final model arrives, or the run needs more steps after all."""
+        """Answer requests until the final model arrives, or the run needs more steps after all."""
         trainee = self._present.get(link)
         if trainee is None:
             return

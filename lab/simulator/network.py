@@ -18,7 +18,7 @@ from typing import Any
 
 from decoupled_diloco.common.config import HEARTBEAT_SECONDS, LearnerConfig, SyncerConfig
 from decoupled_diloco.common.errors import DilocoError, MergeFailed
-from decoupled_diloco.common.net.messages import EVERYONE, MAX_CALLS, Message, Plane, SyncerHeartbeat, Who
+from decoupled_diloco.common.net.messages import EVERYONE, MAX_OPEN_REQUESTS, Message, Plane, SyncerHeartbeat, Who
 from decoupled_diloco.common.run import stored
 from decoupled_diloco.common.run.tape import TapeWriter
 from decoupled_diloco.learner.protocol.core import LearnerCore
@@ -316,7 +316,7 @@ class VirtualNetwork:
                 self.vectors.popitem(last=False)
         self.syncer.merged(closed, result, self.now, self.merge_seconds)
         self._carry_out()
-        self._tick_by(self.now)  # there is room for another call now
+        self._tick_by(self.now)  # there is room for another round now
 
     # --- lines -------------------------------------------------------------------------------------------------------
     def connect(self, link: VirtualLink) -> None:
@@ -375,7 +375,7 @@ class VirtualLink:
     def __init__(self, network: VirtualNetwork, config: LearnerConfig, me: Identity) -> None:
         self.config = config
         self.me = me
-        self.mailbox = Mailbox(max_queued=MAX_CALLS)  # encoding takes no virtual time, so no call waits for it
+        self.mailbox = Mailbox(max_queued=MAX_OPEN_REQUESTS)  # encoding takes no virtual time, so nothing waits for it
         self.may_stop = False
         self.name, self.ended_at = me.name, math.inf
         self.on_joined: Callable[[VirtualLink, Joined], object] = lambda link, joined: None  # noqa: ARG005

@@ -1,8 +1,8 @@
 """Replay a tape: rerun its decisions with the production round state machine, and its training bit for bit.
 
 The syncer's tape records the order of answers and the decisions. Each learner's tape records at which steps it adopted
-each version and was captured for each call. No clock is therefore needed: each learner trains until the capture that a
-merge requires (arXiv 2604.21428, appendix E.1).
+each version and was captured for each request. No clock is therefore needed: each learner trains until the capture that
+a merge requires (arXiv 2604.21428, appendix E.1).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import Malformed, MergeFailed, SettingError
-from decoupled_diloco.common.net.messages import MAX_CALLS, Call, Delta, Who
+from decoupled_diloco.common.net.messages import MAX_OPEN_REQUESTS, Delta, DeltaRequest, Who
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragments import Plan
 from decoupled_diloco.learner.protocol.outbox import encode_answer
@@ -30,7 +30,7 @@ from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.protocol.weighting import Weighting
 from decoupled_diloco.syncer.rounds.recording import RECORDED, to_row
 from decoupled_diloco.syncer.rounds.rounds import Rounds
-from decoupled_diloco.syncer.rounds.types import Called, ClosedRound, Contribution
+from decoupled_diloco.syncer.rounds.types import ClosedRound, Contribution, Requested
 
 from .learners import DetachedLink, TaskTrainee
 from .tape_reader import BROKEN, Row, RunTape, TapeError, TapeFile, arguments_of
@@ -156,12 +156,12 @@ class _Replay:
             actions = [result] if row["what"] == "failed" else result if row["what"] == "tick" else []
             decisions += len(actions) if row["what"] == "tick" else 0
             for action in actions:
-                if isinstance(action, Called):
-                    call = self._replayed.rounds.wire_call(action.call)
-                    self._context.calls[call.round_id, call.attempt] = call
+                if isinstance(action, Requested):
+                    request = self._replayed.rounds.wire_request(action.round)
+                    self._context.requests[request.round_id, request.attempt] = request
                 elif isinstance(action, ClosedRound):
                     members = self._replayed.rounds.members.by_name
-                    self._weightings[action.call.round_id] = self._store.weigher.weigh(action.answers, members)
+                    self._weightings[action.round.round_id] = self._store.weigher.weigh(action.answers, members)
             if row["what"] == "final_model":
                 model_hash = self._check_end(number, row)
         return ReplayResult(
@@ -211,7 +211,7 @@ class _Replay:
 
     def _replay_merge(self, number: int, row: Row) -> None:
         merge = self._replayed.rounds.open.merge_of(row["round_id"])
-        fragment, result = merge.call.fragment, self._store.merge(merge, self._weightings.pop(row["round_id"]))
+        fragment, result = merge.round.fragment, self._store.merge(merge, self._weightings.pop(row["round_id"]))
         if result.digest != row.get("digest"):
             message = f"version {result.version} of fragment {fragment} differs bitwise from the tape"
             raise self._tape.syncer.error(number, message + self._likely_cause())
@@ -242,7 +242,7 @@ class _Replay:
 
 @dataclass
 class _ReplayContext:
-    """Versions and calls shared by all replayed learners."""
+    """Versions and requests shared by all replayed learners."""
 
     settings: RunSettings
     task: Task
@@ -252,7 +252,7 @@ class _ReplayContext:
     wanted: set[AnswerKey]
     uses: Counter[tuple[int, int]]
     """(fragment, version) -> number of adoptions still to come."""
-    calls: dict[tuple[int, int], Call] = field(default_factory=dict)
+    requests: dict[tuple[int, int], DeltaRequest] = field(default_factory=dict)
     """By (round_id, attempt)."""
     _public: dict[tuple[int, int], PublicFragment] = field(default_factory=dict)
 
@@ -293,7 +293,7 @@ class _ReplayedLearner:
             incarnation=int(file["incarnation"]),
             layout=context.plan.layout,
         )
-        self._mailbox = _TapedMailbox(max_queued=MAX_CALLS)  # the tape decides which calls are answered
+        self._mailbox = _TapedMailbox(max_queued=MAX_OPEN_REQUESTS)  # the tape decides which requests are answered
         first = file.rows[0].get("adopted", ()) if file.rows and file.rows[0].get("steps") == 0 else ()
         self._mailbox.deliver([Arrival(p, context.term, self._version(2, p, v)) for p, _, v, _ in first])
         self._me, self._trainee = me, TaskTrainee(DetachedLink(me, self._mailbox), joined, context.task)
@@ -331,10 +331,10 @@ class _ReplayedLearner:
         self._mailbox.preempt(0.0)
         self._trainee.session.close()
         work = self._mailbox.unmerged
-        if work is None or not (calls := [call for call in work.calls if call.fragment == fragment]):
+        if work is None or not (requests := [request for request in work.requests if request.fragment == fragment]):
             raise TapeError(f"{self.file.path} ends without the work in its last delta of fragment {fragment}")
         return encode_answer(
-            self._me, context.plan.fragments[fragment], context.settings.codec_up, work.read_model(calls[0])
+            self._me, context.plan.fragments[fragment], context.settings.codec_up, work.read_model(requests[0])
         )
 
     def _set_threads(self) -> None:
@@ -361,9 +361,9 @@ class _ReplayedLearner:
             for p, e, public, own in adopted
         ]
         mailbox.deliver(arrivals, reset=bool(row.get("reset")))
-        calls = [context.calls[round_id, attempt] for round_id, attempt, _ in row.get("captured", ())]
+        requests = [context.requests[round_id, attempt] for round_id, attempt, _ in row.get("captured", ())]
         steps, tokens = row["steps"], row["tokens"]
-        mailbox.open_calls(calls)
+        mailbox.open_requests(requests)
         if steps > session.local_steps:
             self._trainee.repeat_step(tokens - session.adapter.tokens)
             self._trainee.end_step()
@@ -373,7 +373,7 @@ class _ReplayedLearner:
             ours = f"{session.local_steps} and {session.adapter.tokens} in the replay"
             raise self.file.error(number, f"{steps} steps and {tokens} tokens on the tape, {ours}")
         answers = self._captured()
-        if sorted(chunks[0].round_id for chunks in answers) != sorted(call.round_id for call in calls):
+        if sorted(chunks[0].round_id for chunks in answers) != sorted(request.round_id for request in requests):
             raise self.file.error(number, "the captures differ from the tape")
         for chunks in answers:
             key = (*self._me.who, chunks[0].round_id, chunks[0].attempt)
@@ -384,7 +384,7 @@ class _ReplayedLearner:
         """Answers of the last boundary, in chunks. Reports values that are not finite, as the network thread does."""
         answers = []
         for capture in self._mailbox.take_captures():
-            fragment = self._context.plan.fragments[capture.call.fragment]
+            fragment = self._context.plan.fragments[capture.request.fragment]
             try:
                 answers.append(encode_answer(self._me, fragment, self._context.settings.codec_up, capture))
             except Malformed:
@@ -402,7 +402,7 @@ class _TapedMailbox(Mailbox):
         return self.taped_progress
 
     def boundary(self, tokens: int | None = None, *, finite: bool = True) -> Boundary:
-        """A taped boundary without a step is that of an idle learner, which answers calls at once."""
+        """A taped boundary without a step is that of an idle learner, which answers requests at once."""
         return super().boundary(tokens, finite=finite)._replace(is_over=tokens is None)
 
 

@@ -19,7 +19,7 @@ from torch import distributed
 
 from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.log import get_logger
-from ...common.net.messages import Call
+from ...common.net.messages import DeltaRequest
 from ..protocol.heartbeat import LEAVE_SECONDS
 from ..state.counters import Counts
 from ..state.lockstep import Lockstep
@@ -174,7 +174,7 @@ class RankZeroLockstep(MeshLockstep):
     ) -> None:
         super().__init__(mailbox, streams, group, split)
         self._sync_every = sync_every
-        self._calls_sent: tuple[Call, ...] = ()
+        self._requests_sent: tuple[DeltaRequest, ...] = ()
         self._uneven_steps = 0
         """Consecutive steps in which some rank had no data."""
 
@@ -187,7 +187,7 @@ class RankZeroLockstep(MeshLockstep):
             decision = self._encode(boundary)
             for other in self._streams:
                 other.send(decision)
-        self._calls_sent = boundary.calls
+        self._requests_sent = boundary.requests
         self._mailbox.release_older_versions(boundary.arrivals)
         return boundary
 
@@ -267,8 +267,8 @@ class RankZeroLockstep(MeshLockstep):
                 [a.fragment, a.term, a.public.version, a.public.digest, a.own, a.is_delayed] for a in boundary.arrivals
             ]
             decision["reset"] = boundary.reset
-        if boundary.calls != self._calls_sent:
-            decision["calls"] = [vars(call) for call in boundary.calls]
+        if boundary.requests != self._requests_sent:
+            decision["calls"] = [vars(request) for request in boundary.requests]
         if boundary.final is not None:
             decision["final"] = [[public.version, public.digest] for public in boundary.final]
         if boundary.failure is not None:
@@ -285,7 +285,7 @@ class OtherRankLockstep(MeshLockstep):
         self, mailbox: OtherRankMailbox, rank_zero: Stream, group: distributed.ProcessGroup, split: DataSplit
     ) -> None:
         super().__init__(mailbox, [rank_zero], group, split)
-        self._open_calls: tuple[Call, ...] = ()
+        self._open_requests: tuple[DeltaRequest, ...] = ()
         """The syncer's open requests for deltas. Cached, because rank 0 sends them only when they change."""
 
     def _ask(self, report: Report, timeout_seconds: float) -> Decision:
@@ -311,7 +311,7 @@ class OtherRankLockstep(MeshLockstep):
         if decision["tokens"] is not None:
             self._mailbox.work.count_step()
         if "calls" in decision:
-            self._open_calls = tuple(Call(**fields) for fields in decision["calls"])
+            self._open_requests = tuple(DeltaRequest(**fields) for fields in decision["calls"])
         return self._decode(decision)
 
     def _decode(self, decision: Decision) -> Boundary:
@@ -321,7 +321,7 @@ class OtherRankLockstep(MeshLockstep):
             arrivals.append(Arrival(fragment, term, public, None if own is None else Counts(*own), is_delayed))
         return Boundary(
             arrivals=tuple(arrivals),
-            calls=self._open_calls,
+            requests=self._open_requests,
             reset=decision.get("reset", False),
             nonfinite=decision["nonfinite"],
             final=self._mailbox.shards(decision["final"]) if "final" in decision else None,

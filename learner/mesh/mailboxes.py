@@ -81,9 +81,10 @@ class OtherRankMailbox(Mailbox):
         with self._changed:
             while True:
                 if attempt == LAST_DELTA and (work := self.unmerged) is not None:
-                    return work.read_model(next(call for call in work.calls if call.round_id == round_id))
+                    return work.read_model(next(request for request in work.requests if request.round_id == round_id))
                 for place, capture in enumerate(self._captures):
-                    if (capture.call.term, capture.call.round_id, capture.call.attempt) == (term, round_id, attempt):
+                    request = capture.request
+                    if (request.term, request.round_id, request.attempt) == (term, round_id, attempt):
                         del self._captures[: place + 1]
                         return capture
                 if self.leaving:
@@ -106,7 +107,7 @@ class OtherRankMailbox(Mailbox):
         return self._sends(fragment)
 
     def put_capture(self, capture: Capture) -> None:
-        if not self._sends(capture.call.fragment):
+        if not self._sends(capture.request.fragment):
             return  # rank 0 never asks for it, so it would be kept forever
         with self._changed:
             super().put_capture(capture)

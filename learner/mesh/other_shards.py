@@ -64,7 +64,8 @@ class OtherShards:
 
     def captured(self, fragment: Fragment, capture: Capture) -> tuple[Tensor, Tensor]:
         """Gather a fragment that all ranks copied for upload. Return its current weights and its delta's baseline."""
-        self._send_to_all("captured", fragment.index, capture.call.term, capture.call.round_id, capture.call.attempt)
+        request = capture.request
+        self._send_to_all("captured", fragment.index, request.term, request.round_id, request.attempt)
         theta, anchor = self._gather(fragment, capture.theta, capture.anchor)
         return theta, anchor
 
@@ -77,9 +78,9 @@ class OtherShards:
     def encode(self, fragment: Fragment, codec: Codec, capture: Capture) -> Tensor:
         """Return the payload of a sharded fragment's delta. Raises Malformed if any rank has a non-finite value."""
         own, indices = self._blocks_of(fragment)
-        call = capture.call
+        request = capture.request
         shares = capture.decay_shares  # all ranks use those of rank 0, which the syncer gets
-        self._send_to_all("encode", fragment.index, codec.name, shares, call.term, call.round_id, call.attempt)
+        self._send_to_all("encode", fragment.index, codec.name, shares, request.term, request.round_id, request.attempt)
         parts = []
         errors = list[Malformed]()
         try:

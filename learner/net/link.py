@@ -227,7 +227,7 @@ class Link:
                             up[Plane.CONTROL].send(self.me.hello)  # the hub can only read the version, and reports it
                     self._stuck_at = time.monotonic() + stuck_seconds
                     self._receive(down)
-                    self._answer_calls()
+                    self._answer_requests()
                     with self._control_lock:
                         # A reconnection must not cut the upload of version 0.
                         is_admitted = self.core.public_model is not None
@@ -322,7 +322,7 @@ class Link:
                     break
                 self.core.receive(message, plane, time.monotonic())
 
-    def _answer_calls(self) -> None:
+    def _answer_requests(self) -> None:
         for fragment, capture in self.core.take_captures(time.monotonic()):
             self.core.answer(fragment, capture, time.monotonic())
 

@@ -16,8 +16,8 @@ from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed, Occupi
 from ...common.log import get_logger
 from ...common.net.messages import (
     WARNING_NOTICES,
-    Call,
     Delta,
+    DeltaRequest,
     Fetch,
     Goodbye,
     Keyframe,
@@ -136,8 +136,8 @@ class LearnerCore:
                     self._on_heartbeat(message, plane, now)
                 case _ if self._is_ignoring_syncer:
                     return
-                case Call():
-                    self._on_call(message, now)
+                case DeltaRequest():
+                    self._on_request(message, now)
                 case Update() | Keyframe() if self.phase is not LearnerPhase.JOINING:
                     self._on_fragment(message, now)
                 case Welcome() if self._is_for_me(message):
@@ -243,8 +243,8 @@ class LearnerCore:
         if heartbeat.state == "finished":
             self._finish_if_complete()
             return
-        self.outbox.update_open_calls(heartbeat.calls, now)
-        self._publish_calls()
+        self.outbox.update_open_requests(heartbeat.calls, now)
+        self._publish_requests()
 
     def _enter_term(self, term: int) -> None:
         """Rejoin after the syncer has restarted or been replaced. Its Welcome shows which fragments can be kept."""
@@ -254,10 +254,10 @@ class LearnerCore:
         if not self._joined:
             self._join_again()  # an incomplete download starts over
             return
-        # The model and its unmerged work are kept. Only the old syncer's calls are obsolete.
+        # The model and its unmerged work are kept. Only the old syncer's requests are obsolete.
         self.phase = LearnerPhase.JOINING
         self.outbox.drop()
-        self.mailbox.drop_calls()
+        self.mailbox.drop_requests()
         self.join_request.restart()
 
     def _join_again(self) -> None:
@@ -275,21 +275,22 @@ class LearnerCore:
         if (last := self._departure.last_deltas) is not None:
             last.cancel()
 
-    def _on_call(self, call: Call, now: float) -> None:
-        if call.term == self.term and self.public_model is not None:
-            self.outbox.add_call(call, now)
-            self.public_model.note_version(call.fragment, call.version, now)
-            self._publish_calls()
+    def _on_request(self, request: DeltaRequest, now: float) -> None:
+        if request.term == self.term and self.public_model is not None:
+            self.outbox.add_request(request, now)
+            self.public_model.note_version(request.fragment, request.version, now)
+            self._publish_requests()
 
-    def _publish_calls(self) -> None:
-        """Pass the syncer's open requests for deltas to the training thread, which answers them after its next step."""
+    def _publish_requests(self) -> None:
+        """Pass the syncer's open delta requests to the training thread, which answers them after its next step."""
         if not self._is_learner:
             return
         if self.phase is not LearnerPhase.FOLLOWING:
             return  # no syncer would accept the answers
         if self._fetching_all:
             return  # the download will replace the anchors that the deltas would refer to
-        self.mailbox.open_calls([call for call in self.outbox.calls.values() if call.fragment not in self._outdated])
+        requests = self.outbox.requests.values()
+        self.mailbox.open_requests([request for request in requests if request.fragment not in self._outdated])
 
     # --- joining -----------------------------------------------------------------------------------------------------
     def _on_welcome(self, welcome: Welcome, now: float) -> None:
@@ -342,7 +343,7 @@ class LearnerCore:
         self._downlink = Downlink(self.public_model, admitted.settings, heartbeat, now)
         if not self._joined:  # once the model trains, this thread must not read it
             self.join_request.begin_comparison(plan, welcome)
-        self._publish_calls()
+        self._publish_requests()
         self._finish_if_complete()
 
     def _take_own_parts(self, now: float) -> None:
@@ -391,7 +392,7 @@ class LearnerCore:
         self.mailbox.deliver([self._arrival(fragment, public, is_delayed=is_delayed)])
         if was_outdated:
             self._outdated.remove(fragment)
-            self._publish_calls()
+            self._publish_requests()
 
     def _measure_downlink(self, now: float, *, was_fetching: bool) -> None:
         """After each chunk, update what the heartbeats report about the downlink."""
@@ -442,7 +443,7 @@ class LearnerCore:
             self.mailbox.deliver([self._arrival(p, public) for p, public in enumerate(fragments)], reset=True)
         else:
             self._finish_join(fragments)
-        self._publish_calls()
+        self._publish_requests()
 
     def _finish_join(self, fragments: tuple[PublicFragment, ...]) -> None:
         self._joined = True
@@ -600,8 +601,8 @@ class LearnerCore:
         if self.mailbox.take_reset_request() and self.phase is not LearnerPhase.FINISHED:
             self._reset()
         for capture in self.mailbox.take_captures():
-            if self.outbox.wanted(capture.call):
-                yield self._admitted.plan.fragments[capture.call.fragment], capture
+            if self.outbox.wanted(capture.request):
+                yield self._admitted.plan.fragments[capture.request.fragment], capture
         last = self._departure.due_last_deltas(now, self._outdated, is_current=self._has_mergeable_work)
         is_admitted = self.phase is LearnerPhase.FOLLOWING  # False until a new syncer has sent its Welcome
         if last is not None and is_admitted:
@@ -616,7 +617,7 @@ class LearnerCore:
         return self.public_model is not None and not self._fetching_all
 
     def _encode_last(self, capture: Capture) -> list[Delta]:
-        fragment = self._admitted.plan.fragments[capture.call.fragment]
+        fragment = self._admitted.plan.fragments[capture.request.fragment]
         deltas = self.encode(fragment, self._admitted.settings.codec_up, capture)
         return [replace(delta, term=self.term) for delta in deltas]
 
@@ -627,7 +628,7 @@ class LearnerCore:
         except Malformed as error:
             self._refuse_nonfinite(error)
             return
-        self.outbox.answer(capture.call, deltas, now)
+        self.outbox.answer(capture.request, deltas, now)
         self._heartbeats.note_answer()
 
     def _refuse_nonfinite(self, error: Malformed) -> None:

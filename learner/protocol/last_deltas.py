@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from ...common.log import get_logger
-from ...common.net.messages import Call, Delta
+from ...common.net.messages import Delta, DeltaRequest
 from ...common.net.transfer import Sender
 from ..state.mailbox import Capture, UnmergedWork
 
@@ -25,19 +25,19 @@ class LastDeltaUploader:
     def __init__(self, work: UnmergedWork, sender: Sender) -> None:
         self._work = work
         self._sender = sender
-        self.missing = {call.fragment: call for call in work.calls}
-        """The fragments whose last delta is unacknowledged, each with its stand-in Call; most unmerged work first."""
+        self.missing = {request.fragment: request for request in work.requests}
+        """The fragments whose last delta is unacknowledged, with their stand-in requests; most unmerged work first."""
         self._discarded: list[str] = []
         """The reason for each delta that will not be merged."""
 
     def upload(self, encode: Encode) -> None:
         """Queue each unacknowledged delta that is not queued already. The model is read later, when it is sent."""
 
-        def read_and_encode(call: Call) -> list[Delta]:
-            return encode(self._work.read_model(call))
+        def read_and_encode(request: DeltaRequest) -> list[Delta]:
+            return encode(self._work.read_model(request))
 
-        for fragment, call in self.missing.items():
-            chunks = partial(read_and_encode, call)
+        for fragment, request in self.missing.items():
+            chunks = partial(read_and_encode, request)
             self._sender.add(("last", fragment), chunks, on_settled=partial(self._settle, fragment))
 
     def skip(self, fragments: Collection[int]) -> None:
@@ -57,7 +57,7 @@ class LastDeltaUploader:
             self._discarded.append(why_discarded)
         if self.missing:
             return
-        count = len(self._work.calls)
+        count = len(self._work.requests)
         discarded = self._discarded
         if discarded:
             message = f"the unmerged work on {len(discarded)} of {count} fragments is lost: {discarded[0]}"

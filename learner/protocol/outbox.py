@@ -1,4 +1,4 @@
-"""The open calls of a learner, and the deltas with which it answers them. No I/O."""
+"""The open requests to a learner, and the deltas with which it answers them. No I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ...common.net.frames import split
-from ...common.net.messages import Call, Delta
+from ...common.net.messages import Delta, DeltaRequest
 from ...common.net.transfer import Sender
 from ...common.tensors.codec import CODECS, SLAB
 from ...common.tensors.device import wait_for
@@ -57,14 +57,14 @@ def with_plausible_decay(fragment: Fragment, capture: Capture) -> Capture:
 
 def delta_chunks(me: Identity, codec: str, capture: Capture, payload: Tensor) -> list[Delta]:
     """Split the encoded delta `payload` into Delta messages, labeled with the request that `capture` answers."""
-    call = capture.call
+    request = capture.request
     return [
         Delta(
             **me.sender,
-            term=call.term,
-            round_id=call.round_id,
-            attempt=call.attempt,
-            fragment=call.fragment,
+            term=request.term,
+            round_id=request.round_id,
+            attempt=request.attempt,
+            fragment=request.fragment,
             base_version=capture.base_version,
             tokens_from=capture.since.tokens,
             tokens_to=capture.until.tokens,
@@ -79,52 +79,51 @@ def delta_chunks(me: Identity, codec: str, capture: Capture, payload: Tensor) ->
 
 
 class Outbox:
-    """Tracks the syncer's open requests for deltas (calls), and queues all uploads.
+    """Tracks the syncer's open delta requests, and queues all uploads.
 
     A delta's upload is abandoned when its request closes.
     """
 
     def __init__(self, me: Identity) -> None:
         self.name = me.name
-        self.calls: dict[int, Call] = {}
+        self.requests: dict[int, DeltaRequest] = {}
         """The syncer's open requests for this learner's deltas, by round number."""
         self.sender = Sender()
         self.log = TransferLog("uploading")
-        self._answered: dict[int, Call] = {}
+        self._answered: dict[int, DeltaRequest] = {}
         """The open requests for which a delta has been queued, by round number."""
-        self._called_at: dict[int, float] = {}
+        self._requested_at: dict[int, float] = {}
         """When each open request for a delta arrived, by round number."""
 
-    def add_call(self, call: Call, now: float) -> None:
+    def add_request(self, request: DeltaRequest, now: float) -> None:
         """Record the syncer's request for a delta. It replaces any earlier request for the same fragment."""
-        if self.name in call.deferred:
+        if self.name in request.deferred:
             return
-        of_fragment = [known for known in self.calls.values() if known.fragment == call.fragment]
-        if any((known.round_id, known.attempt) > (call.round_id, call.attempt) for known in of_fragment):
+        of_fragment = [known for known in self.requests.values() if known.fragment == request.fragment]
+        if any((known.round_id, known.attempt) > (request.round_id, request.attempt) for known in of_fragment):
             return  # overtaken by a newer one
         for known in of_fragment:
-            del self.calls[known.round_id]
-        self.calls[call.round_id] = call
-        self._calls_changed(now)
+            del self.requests[known.round_id]
+        self.requests[request.round_id] = request
+        self._requests_changed(now)
 
-    def update_open_calls(self, calls: Iterable[Call], now: float) -> None:
-        """Replace the open requests for deltas with those that the syncer's heartbeat lists."""
-        self.calls = {
-            call.round_id: call for call in calls if call.round_id in self.calls or self.name not in call.deferred
-        }
-        self._calls_changed(now)
+    def update_open_requests(self, requests: Iterable[DeltaRequest], now: float) -> None:
+        """Replace the open requests with those that the syncer's heartbeat lists."""
+        due = [listed for listed in requests if listed.round_id in self.requests or self.name not in listed.deferred]
+        self.requests = {request.round_id: request for request in due}
+        self._requests_changed(now)
 
-    def wanted(self, call: Call) -> bool:
-        """Return whether the syncer still wants a delta for `call`: it has not closed or reissued that request."""
-        known = self.calls.get(call.round_id)
-        return known is not None and (known.term, known.attempt) == (call.term, call.attempt)
+    def wanted(self, request: DeltaRequest) -> bool:
+        """Return whether the syncer still wants a delta for `request`, which it may have closed or reissued."""
+        known = self.requests.get(request.round_id)
+        return known is not None and (known.term, known.attempt) == (request.term, request.attempt)
 
-    def answer(self, call: Call, deltas: list[Delta], captured_at: float) -> None:
-        """Queue the chunks of the delta that `call` requested, stamped with how long the request waited for a step."""
-        waited = max(0.0, captured_at - self._called_at[call.round_id])
+    def answer(self, request: DeltaRequest, deltas: list[Delta], captured_at: float) -> None:
+        """Queue the chunks of the delta that answers `request`, stamped with how long the request waited for a step."""
+        waited = max(0.0, captured_at - self._requested_at[request.round_id])
         chunks = [replace(delta, waited_seconds=waited) for delta in deltas]
-        self._answered[call.round_id] = call
-        self.sender.add(("answer", call.round_id), lambda: chunks, size=chunks[0].size)
+        self._answered[request.round_id] = request
+        self.sender.add(("answer", request.round_id), lambda: chunks, size=chunks[0].size)
 
     @property
     def unconfirmed(self) -> int:
@@ -133,14 +132,14 @@ class Outbox:
 
     def drop(self) -> None:
         """Forget all requests and uploads, after a change of syncer or a reset to the global model."""
-        self.calls.clear()
+        self.requests.clear()
         self._answered.clear()
-        self._called_at.clear()
+        self._requested_at.clear()
         self.sender.clear()
 
-    def _calls_changed(self, now: float) -> None:
+    def _requests_changed(self, now: float) -> None:
         """Note when new requests arrived, and cancel the uploads for requests that were closed or reissued."""
-        self._called_at = {round_id: self._called_at.get(round_id, now) for round_id in self.calls}
-        for round_id in [round_id for round_id, call in self._answered.items() if not self.wanted(call)]:
+        self._requested_at = {round_id: self._requested_at.get(round_id, now) for round_id in self.requests}
+        for round_id in [round_id for round_id, request in self._answered.items() if not self.wanted(request)]:
             del self._answered[round_id]
             self.sender.discard(("answer", round_id))

@@ -1,4 +1,4 @@
-"""A learner's counters: inner steps, tokens, adopted versions, and which calls it may answer. No I/O."""
+"""A learner's counters: inner steps, tokens, adopted versions, and which requests it may answer. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from ...common.config import MAX_LAG
 from ...common.errors import SettingError
-from ...common.net.messages import LAST_DELTA, Call, Who
+from ...common.net.messages import LAST_DELTA, DeltaRequest, Who
 from ...common.schema import MAX_COUNT
 
 
@@ -76,21 +76,21 @@ class Counters:
         for state in self.fragments:
             state.answered = FragmentCounters.answered
 
-    def may_answer(self, call: Call, *, is_idle: bool = False) -> bool:
-        """Return whether to send a delta for the syncer's request `call` now.
+    def may_answer(self, request: DeltaRequest, *, is_idle: bool = False) -> bool:
+        """Return whether to send a delta for `request` now.
 
         The request must be new, and the fragment recent enough and trained since its last merge. Unless `is_idle`, the
         learner must also have stepped since it last uploaded or received the fragment.
         """
-        if call.fragment >= len(self.fragments):
+        if request.fragment >= len(self.fragments):
             return False
-        state = self.fragments[call.fragment]
-        if (call.term, call.round_id, call.attempt) <= state.answered:
+        state = self.fragments[request.fragment]
+        if (request.term, request.round_id, request.attempt) <= state.answered:
             return False
-        lag = call.version - state.version
+        lag = request.version - state.version
         if not 0 <= lag <= MAX_LAG:
             return False
-        if lag and self.who in call.contributors:
+        if lag and self.who in request.contributors:
             return False  # it has not adopted the merge of its last delta, so that work would be counted twice
         has_stepped = self.now.steps > state.captured_steps
         has_weight = self.now.tokens > state.since.tokens  # deltas are weighted by their tokens
@@ -100,20 +100,20 @@ class Counters:
         """Return the fragments that have been trained since their last merge."""
         return tuple(p for p, state in enumerate(self.fragments) if self.now.tokens > state.since.tokens)
 
-    def last_calls(self, run: str) -> list[Call]:
+    def last_requests(self, run: str) -> list[DeltaRequest]:
         """Create the delta requests that a leaving learner answers unasked: one per unmerged fragment, most work first.
 
         The network thread fills in the syncer's term, which may change during the upload.
         """
         return [
-            Call(run=run, term=0, round_id=p, t=0, fragment=p, version=self.versions[p], attempt=LAST_DELTA)
+            DeltaRequest(run=run, term=0, round_id=p, t=0, fragment=p, version=self.versions[p], attempt=LAST_DELTA)
             for p in sorted(self.unmerged(), key=lambda p: self.fragments[p].captured_steps)
         ]
 
-    def captured(self, call: Call) -> tuple[Counts, Counts]:
-        """Mark the request `call` as answered. Return the step and token counts at the start and end of its delta."""
-        state = self.fragments[call.fragment]
-        state.answered = (call.term, call.round_id, call.attempt)
+    def captured(self, request: DeltaRequest) -> tuple[Counts, Counts]:
+        """Mark `request` as answered. Return the step and token counts at the start and end of its delta."""
+        state = self.fragments[request.fragment]
+        state.answered = (request.term, request.round_id, request.attempt)
         state.captured_steps = self.now.steps
         return state.since, self.now
 

@@ -2,7 +2,7 @@
 
 It carries:
 
-    network thread -> training thread    the result of the join, arrivals, open calls, the final model, a failure,
+    network thread -> training thread    the result of the join, arrivals, open requests, the final model, a failure,
                                          the syncer's heartbeats (for the run's progress), and connection problems
     training thread -> network thread    captures, the status for heartbeats, logged metrics, requests for a reset
                                          or a stop, and at the end the unmerged work and the reason for leaving
@@ -25,7 +25,7 @@ from torch import Tensor
 from ...common.config import RunSettings, TaskSettings
 from ...common.data.corpus import Lease
 from ...common.errors import DilocoError
-from ...common.net.messages import Call, SyncerHeartbeat, Who
+from ...common.net.messages import DeltaRequest, SyncerHeartbeat, Who
 from ...common.tensors.device import Events
 from ...common.tensors.fragments import Plan
 from .connection_report import ConnectionReport
@@ -92,7 +92,7 @@ class Arrival:
 class Capture:
     """Copy of a fragment, made by the training thread, to be encoded and sent by the network thread."""
 
-    call: Call
+    request: DeltaRequest
     base_version: int
     anchor: Tensor
     """The values of version `base_version`, which the learner last adopted. The delta is `anchor - theta`."""
@@ -110,9 +110,9 @@ class Capture:
 class UnmergedWork:
     """A leaving learner's request that the network thread capture and upload its last deltas."""
 
-    calls: Sequence[Call]
+    requests: Sequence[DeltaRequest]
     """A locally created request for each fragment to upload, in place of the syncer's; most unmerged work first."""
-    read_model: Callable[[Call], Capture]
+    read_model: Callable[[DeltaRequest], Capture]
     """Captures a fragment of the user's model, on the network thread. Safe only while the script blocks in close()."""
     deadline: float
     """The time at which the upload is abandoned, because the notice period ends."""
@@ -137,7 +137,7 @@ class Boundary(NamedTuple):
     """The training thread's work between two steps: received fragments, requests for deltas, and reasons to stop."""
 
     arrivals: tuple[Arrival, ...] = ()
-    calls: tuple[Call, ...] = ()
+    requests: tuple[DeltaRequest, ...] = ()
     reset: bool = False
     """Whether `arrivals` holds the whole model and must overwrite all local progress."""
     nonfinite: bool = False
@@ -156,7 +156,7 @@ class Boundary(NamedTuple):
     run_stopped: bool = False
     """Whether the learner must leave because the run was stopped, and not because of a local signal."""
     capture_room: int = 0
-    """How many final calls may be answered now. The others have to wait until the network thread has caught up."""
+    """How many final requests may be answered now. The others wait until the network thread has caught up."""
 
 
 class Mailbox:
@@ -175,7 +175,7 @@ class Mailbox:
         self._max_queued = max_queued
         self._captures_taken = threading.Event()
         self._arrivals: dict[int, Arrival] = {}
-        self._calls: tuple[Call, ...] = ()
+        self._requests: tuple[DeltaRequest, ...] = ()
         self._reset = self._nonfinite = self._wants_reset = False
         self._joined: Joined | None = None
         self._clock = RunClock()
@@ -224,10 +224,10 @@ class Mailbox:
             return self._pending(None)
 
     def _pending(self, tokens: int | None) -> Boundary:
-        is_ending = self._clock.is_over or any(call.is_final for call in self._calls)
+        is_ending = self._clock.is_over or any(request.is_final for request in self._requests)
         return Boundary(
             arrivals=tuple(self._arrivals.values()),
-            calls=self._calls,
+            requests=self._requests,
             reset=self._reset,
             nonfinite=self._nonfinite,
             final=self.final,
@@ -291,22 +291,22 @@ class Mailbox:
             self._arrivals |= newest
             self._reset |= reset
 
-    def open_calls(self, calls: Sequence[Call]) -> None:
+    def open_requests(self, requests: Sequence[DeltaRequest]) -> None:
         with self._changed:
-            self._calls = tuple(calls)
+            self._requests = tuple(requests)
 
     def drop(self) -> None:
         """Drop everything that is pending, because the whole model will be replaced."""
         with self._changed:
-            self.drop_calls()
+            self.drop_requests()
             self._arrivals.clear()
             self._reset = False
 
-    def drop_calls(self) -> None:
+    def drop_requests(self) -> None:
         """Drop the syncer's open requests and the fragments copied for them. The next deltas include that work."""
         with self._changed:
             self._captures.clear()
-            self._calls = ()
+            self._requests = ()
 
     def report_nonfinite(self) -> None:
         with self._changed:

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from ...common.config import ADOPT_NAMES, RunSettings
 from ...common.errors import Malformed, SettingError
 from ...common.net.frames import split
-from ...common.net.messages import Call, Update
+from ...common.net.messages import DeltaRequest, Update
 from ...common.process.run_module import module_command
 from ...common.tensors.codec import CODECS, BlockQuantized
 from ...common.tensors.device import describe_backend, device_name, is_asynchronous, select_device
@@ -158,7 +158,7 @@ class _Learner:
         theta, later = (cast_through(fragment, anchor + 0.01 * self._random(fragment)) for _ in range(2))
         first_step, second_step = theta.to(self.device), later.to(self.device)
         self._step(fragment, first_step)
-        exchange.answer([Call(run=run, term=TERM, round_id=index, t=0, fragment=index, version=0, attempt=1)])
+        exchange.answer([DeltaRequest(run=run, term=TERM, round_id=index, t=0, fragment=index, version=0, attempt=1)])
         self._step(fragment, second_step)  # training continues while the capture is in flight
         (capture,) = self.mailbox.take_captures()
         deltas = network.submit(encode_answer, self.me, fragment, self.settings.codec_up, capture).result()

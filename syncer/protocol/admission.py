@@ -51,12 +51,12 @@ def plan_for(layout: Layout, settings: RunSettings) -> Plan:
     return balanced_plan(layout, fragments)
 
 
-def most_members(fragments: int, calls: int) -> int:
+def most_members(fragments: int, requests: int) -> int:
     """Return how many live learners a run admits: 90% of the number that its messages can list.
 
     The rest is reserved for learners that are replaced while a round is open.
     """
-    return max(1, most_learners(fragments, calls) * 9 // 10)
+    return max(1, most_learners(fragments, requests) * 9 // 10)
 
 
 class Admission:

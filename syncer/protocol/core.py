@@ -46,7 +46,7 @@ from ..rejections import describe_rejection, sender_from_topic
 from ..rounds.interval import IntervalController
 from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, SHARED_SITE, Member
 from ..rounds.rounds import Rounds
-from ..rounds.types import Abandoned, Called, ClosedRound, Drained, Lost
+from ..rounds.types import Abandoned, ClosedRound, Drained, Lost, Requested
 from ..status.advice import Advice, describe_harmful_loss
 from ..status.data_notices import DataNotices
 from ..status.tracker import MetricsResult, SyncerState
@@ -495,12 +495,12 @@ class SyncerCore:
     # --- results of actions ------------------------------------------------------------------------------------------
     def merged(self, closed: ClosedRound, result: MergeResult | MergeFailed, now: float, seconds: float) -> None:
         """Handle the result of a StartMerge that took `seconds`."""
-        fragment = closed.call.fragment
+        fragment = closed.round.fragment
         if isinstance(result, MergeFailed):
-            self.actions.warn("merge_failed", fragment=fragment, round_id=closed.call.round_id, detail=str(result))
+            self.actions.warn("merge_failed", fragment=fragment, round_id=closed.round.round_id, detail=str(result))
             try:
-                retry = self.rounds.failed(closed.call.round_id, now)
-                self.actions.send(self.rounds.wire_call(retry.call))
+                retry = self.rounds.failed(closed.round.round_id, now)
+                self.actions.send(self.rounds.wire_request(retry.round))
             except Diverged as diverged:
                 self.leader.end(diverged)
             return
@@ -537,8 +537,8 @@ class SyncerCore:
         log_seconds = now - merge.computed_at
         was_outage = log_seconds >= self.rounds.open.latencies.outage_seconds
         self.status.on_durable(self.rounds, closed)
-        self.rounds.annotate_tape("version", round_id=closed.call.round_id, digest=merge.result.digest)
-        self.rounds.merged(closed.call.round_id, merge.seconds, log_seconds)
+        self.rounds.annotate_tape("version", round_id=closed.round.round_id, digest=merge.result.digest)
+        self.rounds.merged(closed.round.round_id, merge.seconds, log_seconds)
         first = replace(merge.update, delayed=was_outage, sent_at=now)
         for update in self.store.commit(first, merge.result, self.wal.position):
             self.actions.send(update)
@@ -600,19 +600,19 @@ class SyncerCore:
             rounds.end_early(OUT_OF_TIME, now)
         for action in rounds.tick(now):
             match action:
-                case Called(call):
-                    self.actions.send(rounds.wire_call(call))
+                case Requested(round_):
+                    self.actions.send(rounds.wire_request(round_))
                 case ClosedRound():
                     self._start_merge(action)
                 case Lost(member):
                     self.actions.event("lost", learner=member.name, incarnation=member.incarnation)
-                case Abandoned(call, is_unmet=True) if rounds.ending.is_stopping:
+                case Abandoned(round_, is_unmet=True) if rounds.ending.is_stopping:
                     message = f"its last deltas are lost, because fewer than --quorum {self.settings.quorum} arrived"
-                    self.actions.warn("last_deltas_discarded", fragment=call.fragment, message=message)
-                case Abandoned(call, is_unmet=True):
-                    self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
+                    self.actions.warn("last_deltas_discarded", fragment=round_.fragment, message=message)
+                case Abandoned(round_, is_unmet=True):
+                    self.actions.warn("drain_unmet", fragment=round_.fragment, attempt=round_.attempt)
                 case Abandoned():
-                    pass  # the next heartbeat tells the learners that the call has closed
+                    pass  # the next heartbeat tells the learners that the round has closed
                 case Drained():
                     self._save_final_model(now)
                 case unknown:
@@ -645,7 +645,7 @@ class SyncerCore:
     def _start_merge(self, closed: ClosedRound) -> None:
         weighting = self.store.weigher.weigh(closed.answers, self.rounds.members.by_name)
         self.actions.append(StartMerge(closed, weighting))
-        if not self.store.model.plan.fragments[closed.call.fragment].is_averaged:
+        if not self.store.model.plan.fragments[closed.round.fragment].is_averaged:
             self.status.on_weighed(closed.answers, weighting.shares, weighting.clips)
 
     def _end_if_over(self, now: float, real: float) -> None:
@@ -682,7 +682,7 @@ class SyncerCore:
         """Whether a stop waits for open rounds. The next syncer can repeat them, so this wait has a deadline."""
         if is_overdue:
             return False
-        return bool(self.rounds.open.calls) and not self.rounds.open.is_hopeless()
+        return bool(self.rounds.open.by_fragment) and not self.rounds.open.is_hopeless()
 
     def save(self, now: float) -> None:
         """Ask the syncer's loop to write a checkpoint of the current model and bookkeeping."""
@@ -737,7 +737,7 @@ class SyncerCore:
             step_seconds=rounds.step_seconds,
             versions=tuple(self.store.model.versions),
             fingerprint=self.store.model.plan.layout.fingerprint,
-            calls=() if self.leader.ended else rounds.wire_calls(),
+            calls=() if self.leader.ended else rounds.wire_requests(),
             initial_learners=rounds.clock.pacing.initial_learners,
             pacer=self._urgent_state().pacer,
             ended_early=durable.ended_early,

@@ -52,7 +52,7 @@ class _Payload(Assembly):
 class DeltaAssembler:
     """Assembles deltas from chunks.
 
-    It holds at most one payload for each member and open call, and one last delta for each live name and fragment.
+    It holds at most one payload for each member and open round, and one last delta for each live name and fragment.
     Beyond a share of the memory budget, they are collected in files.
     """
 
@@ -80,7 +80,7 @@ class DeltaAssembler:
 
     def merged(self, closed: ClosedRound) -> None:
         """Drop the partly received deltas of a round that has been merged without them."""
-        for key in [k for k in self._assemblies if k[1] == closed.call.fragment]:
+        for key in [k for k in self._assemblies if k[1] == closed.round.fragment]:
             del self._assemblies[key]
 
     def _check_size(self, delta: Delta) -> None:

@@ -76,7 +76,7 @@ class FragmentStore:
         steps = fsum(a.steps * share for a, share in zip(closed.answers, shares, strict=True)) / fsum(shares)
         with spill.merging():
             return self.model.merge(
-                closed.call.fragment,
+                closed.round.fragment,
                 deltas,
                 weighting.shares,
                 weighting.scale,
@@ -89,12 +89,12 @@ class FragmentStore:
     def update_of(self, closed: ClosedRound, result: MergeResult, t: int) -> Update:
         """Return the first chunk of the update that publishes `result` at global step `t`."""
         settings = self.model.settings
-        fragment = closed.call.fragment
+        fragment = closed.round.fragment
         codec = self.model.plan.fragments[fragment].codec(settings.codec_down)
         return Update(
             run=settings.run,
             term=self._term,
-            round_id=closed.call.round_id,
+            round_id=closed.round.round_id,
             t=t,
             fragment=fragment,
             version=result.version,

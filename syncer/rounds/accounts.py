@@ -45,16 +45,16 @@ class Accounts:
 
     def book(self, merge: ClosedRound) -> None:
         """Record a merge: advance the version, count its deltas' tokens as merged, and overwritten work as lost."""
-        call = merge.call
+        round_ = merge.round
         contributors = tuple(answer.who for answer in merge.answers)
         for answer in merge.answers:
             self.ledger.merge(answer.who, answer.fragment, answer.tokens_from, answer.tokens_to)
-        self.ledger.overwrite(call.fragment, spared=contributors if self._rebases else ())
-        self.versions[call.fragment] = call.version + 1
-        self.contributors[call.fragment] = contributors
-        self.merged_round = max(self.merged_round, call.round_id)
-        if call.drains:
-            self.final.add(call.fragment)
+        self.ledger.overwrite(round_.fragment, spared=contributors if self._rebases else ())
+        self.versions[round_.fragment] = round_.version + 1
+        self.contributors[round_.fragment] = contributors
+        self.merged_round = max(self.merged_round, round_.round_id)
+        if round_.drains:
+            self.final.add(round_.fragment)
 
     def is_credible(self, delta: Contribution, members: Membership) -> bool:
         """Whether the sender's heartbeats make the work that `delta` claims plausible. Only such deltas are merged."""

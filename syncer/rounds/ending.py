@@ -60,7 +60,7 @@ class Ending:
 
     def note_opening(self, waiting: int, room: int, now: float) -> None:
         """Record that `waiting` last rounds have yet to open, and that up to `room` of them open now."""
-        # Calls that had to wait for room get as much time as the first ones.
+        # Rounds that had to wait for room get as much time as the first ones.
         opens_late = self._is_crowded and min(waiting, room) > 0
         if self._waiting_since is None or opens_late:
             self._waiting_since = now

@@ -16,7 +16,7 @@ SAMPLES = 7
 """Estimates are medians of this many samples: they ignore a stall, and follow a lasting change after four."""
 RTT_SPACING_SECONDS = 0.9 * HEARTBEAT_SECONDS
 """The least time between two round-trip samples. It admits a regular heartbeat that arrives slightly early."""
-PENDING_CALLS = 256
+PENDING_REQUESTS = 256
 """How many unanswered requests for deltas are remembered per learner, so that late deltas can still be timed."""
 STEP_TIME_TOLERANCE = 2.0
 """A learner's reported step time is overridden if its step counts contradict it by more than this factor."""
@@ -38,19 +38,19 @@ class SavedUplink(Record, frozen=True, kw_only=True):
 
 
 class Uplink:
-    """Predicts when one learner's deltas arrive, from its pending calls and an estimate of its link.
+    """Predicts when one learner's deltas arrive, from its pending requests and an estimate of its link.
 
     The upload cost includes encoding, but not the time that a delta spends queued behind earlier ones.
     """
 
     def __init__(self) -> None:
         self._link = LinkEstimate(SAMPLES)
-        """The estimated round trip and upload speed. Sizes are in parameters, since a call has no size in bytes."""
+        """The estimated round trip and upload speed. Sizes are in parameters, since a request has no size in bytes."""
         self.jitter_seconds = 0.0
         """How much longer than predicted the second-slowest recent upload took."""
         self.bytes_per_second = 0.0
         """The estimated upload rate, for display only. It keeps its value while uploads are too short to time."""
-        self.last_call_at = float("-inf")
+        self.last_request_at = float("-inf")
         self._round_trips = 0
         self._round_trip_at = float("-inf")
         self._uploads: deque[_Upload] = deque(maxlen=SAMPLES)
@@ -89,13 +89,13 @@ class Uplink:
     def busy_until(self) -> float:
         """Return the earliest time by which all deltas requested from this learner can have arrived."""
         until = self._uploads[-1].ended_at if self._uploads else float("-inf")
-        for called_at, parameters in self._pending.values():
-            until = max(until, called_at + self.rtt_seconds) + self.upload_seconds(parameters)
+        for requested_at, parameters in self._pending.values():
+            until = max(until, requested_at + self.rtt_seconds) + self.upload_seconds(parameters)
         return until
 
-    def unanswered_calls(self, before: float) -> int:
+    def unanswered_requests(self, before: float) -> int:
         """Count the requests for deltas that were made after the last answered one, and before the time `before`."""
-        return sum(called_at < before for called_at, _ in self._pending.values())
+        return sum(requested_at < before for requested_at, _ in self._pending.values())
 
     def record_rtt(self, seconds: float, now: float) -> None:
         """Record a round trip. The samples span several seconds even with frequent heartbeats, to ignore a spike."""
@@ -106,26 +106,26 @@ class Uplink:
         self._round_trip_at = now
         self._link.record_round_trip(seconds)
 
-    def record_call(self, round_id: int, at: float, parameters: int) -> None:
+    def record_request(self, round_id: int, at: float, parameters: int) -> None:
         self._pending[round_id] = (at, parameters)
-        self.last_call_at = at
-        if len(self._pending) > PENDING_CALLS:
+        self.last_request_at = at
+        if len(self._pending) > PENDING_REQUESTS:
             del self._pending[next(iter(self._pending))]
 
     def record_upload(self, round_id: int, share: float, size: int, waited_seconds: float, now: float) -> None:
         """Update the link estimate, now that the first `share` (`size` bytes) of the delta for `round_id` has arrived.
 
-        Example: a learner with a round trip of 0.2 s is called at 10 s, and captures `waited_seconds` = 0.3 s after the
-        call reaches it. Its first byte can arrive at 10.5 s. If the last arrives at 11.5 s, the upload took 1 s.
+        Example: a learner with a round trip of 0.2 s is asked at 10 s, and captures `waited_seconds` = 0.3 s after the
+        request reaches it. Its first byte can arrive at 10.5 s. If the last arrives at 11.5 s, the upload took 1 s.
         """
         if round_id not in self._pending:
             return
-        called_at, parameters = self._pending[round_id]
+        requested_at, parameters = self._pending[round_id]
         # A larger share of the same delta replaces the earlier sample.
         is_continued = bool(self._uploads) and self._uploads[-1].round_id == round_id
         if is_continued:
             self._uploads.pop()
-        began_at = called_at + self.rtt_seconds + waited_seconds
+        began_at = requested_at + self.rtt_seconds + waited_seconds
         if self._uploads:  # it may have been queued behind the previous delta
             began_at = max(began_at, self._uploads[-1].ended_at)
         # No codec needs 8 bytes per parameter, so a forged total size cannot make the share arbitrarily small.
@@ -133,9 +133,9 @@ class Uplink:
         self._uploads.append(_Upload(round_id, min(began_at, now), now, arrived, size))
         self._link.record_transfer(arrived, max(0.0, now - began_at), replaces_last=is_continued)
 
-        # Learners answer in order, so earlier calls will not be answered anymore.
+        # Learners answer in order, so earlier requests will not be answered anymore.
         first_pending = round_id if share < 1 else round_id + 1
-        self._pending = {each: call for each, call in self._pending.items() if each >= first_pending}
+        self._pending = {each: request for each, request in self._pending.items() if each >= first_pending}
         self._update_statistics()
 
     def _update_statistics(self) -> None:

@@ -93,7 +93,7 @@ class LearnerCost:
             return 0.0  # even with the longest lead time, its deltas are late
         if HEADROOM * self.download > sync_every:
             return 0.0  # unlike deltas, updates cannot be skipped
-        # An uplink that is overloaded by a factor of three is called for a third of the fragments.
+        # An uplink that is overloaded by a factor of three is asked for a third of the fragments.
         overload = max(1.0, self.min_sync_every / sync_every)
         return (1 - self.merge_cost(fragments, rebases=rebases) / sync_every) / overload
 

@@ -1,4 +1,4 @@
-"""The deltas that a leaving learner sends without a call. Each is held for its fragment's next merge."""
+"""The deltas that a leaving learner sends without a request. Each is held for its fragment's next merge."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""Lead times: when to call each learner so that the deltas of a round arrive together.
+"""Lead times: when to request each learner's delta, so that the deltas of a round arrive together.
 
 A learner's response time is its transit time (round trip and upload) plus one step, the longest wait for a boundary.
-A round begins when the quickest learner is called. Every other learner is called earlier, by the difference in response
+A round begins when the quickest learner is asked. Every other learner is asked earlier, by the difference in response
 times. This is an addition to arXiv 2604.21428, whose learners are all within the grace window.
 
 Example: steps take 0.2 s. A near learner has a response time of 0.21 s. A far one, with a round trip of 0.2 s and an
-upload of 0.3 s, has 0.71 s. The far one is called 0.5 s before the round begins, so both deltas are due 0.21 s after.
+upload of 0.3 s, has 0.71 s. The far one is asked 0.5 s before the round begins, so both deltas are due 0.21 s after.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ two equal learners could slow the run without limit; at any other simple fractio
 """
 MIN_LAST_WAIT_SECONDS = 2.0
 """A run's last rounds give slow learners one extra sync interval, but at least this long, to cover scheduling noise."""
-MISSED_CALLS = 5
+MISSED_REQUESTS = 5
 """After a learner has missed this many requests for deltas in a row, only one round in this many waits for it."""
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
@@ -69,7 +69,7 @@ def plan_round(
     step: float,
     begins_at: float,
 ) -> RoundPlan:
-    """Plan a round: which learners to call, how early to call each one, and when their deltas are due.
+    """Plan a round: which learners to ask, how early to ask each one, and when their deltas are due.
 
     Args:
         settings: The run's settings.
@@ -80,7 +80,7 @@ def plan_round(
         begins_at: When the round begins.
     """
     if not settings.max_lead:
-        return RoundPlan()  # as in the paper, everyone is called at once
+        return RoundPlan()  # as in the paper, everyone is asked at once
     P = len(sizes)
     size = sizes[round_id % len(sizes)]
     largest = max(sizes)
@@ -110,7 +110,7 @@ def plan_round(
         if is_too_slow or _is_unresponsive(member, round_id, own_response + tolerance):
             plan.optional.add(member.who)
 
-        # An uplink that needs three cycles for the whole model is called for a third of the fragments.
+        # An uplink that needs three cycles for the whole model is asked for a third of the fragments.
         upload = link.upload_seconds(sum(sizes)) / UTILIZATION
         is_thin = may_skip and upload > cycle + NOISE_SECONDS
         share = cycle / upload if is_thin else 1.0
@@ -118,12 +118,12 @@ def plan_round(
         if is_thin or is_too_far:
             plan.overloaded.add(member.who)
         if is_too_far:
-            # It cannot be in time. An occasional call notices when its link recovers.
-            is_called = begins_at - link.last_call_at > max(cycle, 4 * link.upload_seconds(size))
+            # It cannot be in time. An occasional request notices when its link recovers.
+            is_asked = begins_at - link.last_request_at > max(cycle, 4 * link.upload_seconds(size))
         else:
             is_uplink_free = link.busy_until() + link.upload_seconds(size) <= begins_at + response + tolerance
-            is_called = is_uplink_free and _in_subset(round_id, P, share)
-        if not is_called:
+            is_asked = is_uplink_free and _in_subset(round_id, P, share)
+        if not is_asked:
             plan.skipped.add(member.who)
 
         # An upload that outlasts an interval delays the following ones, so the earlier ones must start sooner.
@@ -136,7 +136,7 @@ def plan_round(
         extra = link.upload_seconds(largest - size) - quickest.link.upload_seconds(largest - size)
         plan.horizon = max(plan.horizon, lead, min(longest, lead + rounded(extra)))
 
-    # If the subsets leave this round short of its quorum, call the uplinks that can deliver first. Calling all of them
+    # If the subsets leave this round short of its quorum, ask the uplinks that can deliver first. Asking all of them
     # would keep the slower ones busy with deltas that come too late.
     missing = settings.quorum - (len(members) - len(plan.skipped | plan.optional))
     spares = [member for member in members if member.who in plan.skipped]
@@ -151,10 +151,10 @@ def plan_last_round(
     """Plan a fragment's last round, at the end of the run. No learner is asked for its delta ahead of the others.
 
     The round skips learners that would need over a cycle longer than the ones that it must wait for. Example: with a
-    cycle of 12 s, and most deltas expected in 2 s, a learner that needs 10 s is called, but one that needs 20 s is not.
+    cycle of 12 s, and most deltas expected in 2 s, a learner that needs 10 s is asked, but one that needs 20 s is not.
     """
     if not settings.max_lead:
-        return RoundPlan()  # as in the paper, everyone is called and awaited
+        return RoundPlan()  # as in the paper, everyone is asked and awaited
     if len(members) < settings.quorum:
         return RoundPlan()  # nobody can be spared
     arrivals = [
@@ -168,7 +168,7 @@ def plan_last_round(
         response=expected - now,
         horizon=min(deadline, max(arrivals)) - now,
         skipped={member.who for member, at in zip(members, arrivals, strict=True) if at > deadline},
-        optional={m.who for m in members if m.link.unanswered_calls(before=now - patience) >= MISSED_CALLS},
+        optional={m.who for m in members if m.link.unanswered_requests(before=now - patience) >= MISSED_REQUESTS},
     )
 
 
@@ -181,11 +181,11 @@ def covering(values: Sequence[float], weights: Sequence[float], quorum: int) -> 
 
 
 def _is_unresponsive(member: Member, round_id: int, response_seconds: float) -> bool:
-    """Whether this round should not wait for a learner, because it has stopped answering its calls."""
-    if round_id % MISSED_CALLS == 0:
+    """Whether this round should not wait for a learner, because it has stopped answering requests."""
+    if round_id % MISSED_REQUESTS == 0:
         return False  # if no round ever waited for it, its deltas might never be in time again
-    # A call counts as missed only if its delta was due before the learner's last heartbeat arrived.
-    return member.link.unanswered_calls(before=member.heard_at - response_seconds) >= MISSED_CALLS
+    # A request counts as missed only if its delta was due before the learner's last heartbeat arrived.
+    return member.link.unanswered_requests(before=member.heard_at - response_seconds) >= MISSED_REQUESTS
 
 
 def _in_subset(round_id: int, P: int, share: float) -> bool:

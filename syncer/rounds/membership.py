@@ -260,7 +260,7 @@ class Member:
     def is_awaited(self) -> bool:
         """Whether rounds wait for this learner's deltas."""
         if self.leaving:
-            return False  # it sends its last deltas without a call
+            return False  # it sends its last deltas without a request
         if self.is_excluded:
             return False
         if not self.has_begun:

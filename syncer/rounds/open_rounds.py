@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from ...common.config import MAX_LAG, RETURN_SECONDS
 from ...common.errors import Diverged
-from ...common.net.frames import most_calls
+from ...common.net.frames import most_requests
 from ...common.net.messages import Who
 from .accounts import Accounts
 from .clock import Clock
@@ -23,7 +23,7 @@ from .last_deltas import HeldLastDeltas
 from .lead_times import RoundPlan
 from .membership import Membership
 from .outage import Outage
-from .types import Abandoned, Called, ClosedRound, Contribution, Decision, OpenCall
+from .types import Abandoned, ClosedRound, Contribution, Decision, OpenRound, Requested
 
 FAILED_MERGES = 8
 """The run counts as diverged once one round's merge has produced non-finite values this many times in a row."""
@@ -37,9 +37,9 @@ its update is in flight, so slower storage lengthens the cycle instead."""
 
 
 class _Tally(NamedTuple):
-    """The state of one round's answers: which learners were called, and which of them have answered."""
+    """The state of one round's answers: which learners were asked, and which of them have answered."""
 
-    called: set[Who]
+    asked: set[Who]
     deltas: list[Contribution]
     """The round's received deltas whose token counts are plausible, sorted by sender."""
     done: set[Who]
@@ -48,10 +48,10 @@ class _Tally(NamedTuple):
 
 
 class OpenRounds:
-    """Tracks each round from its request for deltas (call) until its merge is durable, at most one per fragment.
+    """Tracks each round from its request for deltas until its merge is durable, at most one per fragment.
 
-    This class owns the calls, the held deltas and the latencies. It reads the other parts of `Rounds`, and changes
-    none of them, except for each learner's record of calls.
+    This class owns the open rounds, the held deltas and the latencies. It reads the other parts of `Rounds`, and
+    changes none of them, except for each learner's record of requests.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class OpenRounds:
         ending: Ending,
         outage: Outage,
     ) -> None:
-        self.calls: dict[int, OpenCall] = {}
+        self.by_fragment: dict[int, OpenRound] = {}
         """The open round of each fragment that has one, by fragment index."""
         self.last_deltas = HeldLastDeltas(clock.settings, parameters, accounts)
         self.latencies = Latencies()
@@ -77,21 +77,22 @@ class OpenRounds:
         self._outage = outage
         self.tau = clock.settings.resolved_overlap(len(parameters))
 
-    def accepting(self) -> list[OpenCall]:
+    def accepting(self) -> list[OpenRound]:
         """Return the open rounds that still accept deltas, oldest first."""
-        return sorted((call for call in self.calls.values() if call.merge is None), key=lambda call: call.round_id)
+        unclosed = [round_ for round_ in self.by_fragment.values() if round_.merge is None]
+        return sorted(unclosed, key=lambda round_: round_.round_id)
 
     def senders(self) -> set[Who]:
         """Return the learners that have a delta waiting to be merged."""
-        answering = {who for call in self.calls.values() for who in call.answers}
+        answering = {who for round_ in self.by_fragment.values() for who in round_.answers}
         return answering | {delta.who for delta in self.last_deltas}
 
     # --- opening -----------------------------------------------------------------------------------------------------
     @property
-    def free_calls(self) -> int:
+    def free_slots(self) -> int:
         """How many more rounds can open before the syncer's heartbeat, which lists them all, is full."""
-        limit = max(self.tau, most_calls(len(self._parameters), len(self._members.by_name)))
-        return max(0, limit - len(self.calls))
+        limit = max(self.tau, most_requests(len(self._parameters), len(self._members.by_name)))
+        return max(0, limit - len(self.by_fragment))
 
     def has_room_for(self, fragment: int) -> bool:
         """Whether the schedule may open another round. If not, it waits, which slows the run down to its merges.
@@ -99,9 +100,9 @@ class OpenRounds:
         The paper allows tau open rounds. A round that is open longer for a known reason gets room for that time too:
         with an interval of 1 s, a lead time of 1.2 s and an upload of 0.6 s allow two more rounds.
         """
-        if fragment in self.calls:
+        if fragment in self.by_fragment:
             return False  # its next round needs the version that the open one produces
-        if not self.free_calls:
+        if not self.free_slots:
             return False
         clock = self._clock
         plan = self._clock.plan
@@ -109,24 +110,24 @@ class OpenRounds:
         transit = max(plan.transit, plan.response - clock.step_seconds)  # tau already allows for one typical step
         expected_delay = plan.horizon + transit + self.latencies.hidden_log.value_or_zero
         # Waiting for an overdue delta must not hold up later rounds, since its learner may be gone.
-        is_waiting = any(call.closes_at is not None and call.merge is None for call in self.calls.values())
+        is_waiting = any(round_.closes_at is not None and round_.merge is None for round_ in self.by_fragment.values())
         is_measured = self.latencies.sync.value is not None  # until then, a round may wait for all of --grace-seconds
         if is_waiting and is_measured and clock.settings.max_lead:
             expected_delay += JITTER_SECONDS
         overlap = tau + round(expected_delay / clock.interval_seconds)
-        return len(self.calls) < overlap
+        return len(self.by_fragment) < overlap
 
-    def add(self, call: OpenCall, now: float) -> None:
+    def add(self, round_: OpenRound, now: float) -> None:
         """Open a round, and decide when each live learner is asked for its delta."""
-        self.calls[call.fragment] = call
+        self.by_fragment[round_.fragment] = round_
         for member in self._members.live():
-            if member.who in call.plan.skipped:
-                call.deferred[member.who] = math.inf
+            if member.who in round_.plan.skipped:
+                round_.deferred[member.who] = math.inf
             else:
-                called_at = max(now, call.begins_at - call.plan.leads.get(member.who, 0.0))
-                call.deferred[member.who] = called_at
-                member.link.record_call(call.round_id, called_at, self._parameters[call.fragment])
-        call.release(now)
+                requested_at = max(now, round_.begins_at - round_.plan.leads.get(member.who, 0.0))
+                round_.deferred[member.who] = requested_at
+                member.link.record_request(round_.round_id, requested_at, self._parameters[round_.fragment])
+        round_.release(now)
 
     # --- answers -----------------------------------------------------------------------------------------------------
     def refusal(self, delta: Contribution) -> str:
@@ -136,19 +137,19 @@ class OpenRounds:
         return self._refusal_to_hold(delta) if delta.is_last else self._refusal_of_answer(delta)
 
     def _refusal_of_answer(self, answer: Contribution) -> str:
-        call = self.calls.get(answer.fragment)
-        if call is None or call.round_id != answer.round_id:
+        round_ = self.by_fragment.get(answer.fragment)
+        if round_ is None or round_.round_id != answer.round_id:
             return "late"  # its round is over
-        if call.merge is not None:
+        if round_.merge is not None:
             return "late"  # its round has closed, and is being merged
-        if answer.attempt != call.attempt:
+        if answer.attempt != round_.attempt:
             return "attempt"
-        if (known := call.answers.get(answer.who)) is not None:
+        if (known := round_.answers.get(answer.who)) is not None:
             # A forged answer must not block the real one.
             replaces_forgery = self.is_credible(answer) and not self.is_credible(known)
             if not replaces_forgery:
                 return "duplicate"
-        if not call.version - MAX_LAG <= answer.base_version <= call.version:
+        if not round_.version - MAX_LAG <= answer.base_version <= round_.version:
             return "stale"
         if answer.is_empty:
             return "empty"
@@ -172,121 +173,121 @@ class OpenRounds:
         if delta.is_last:
             self.last_deltas.hold(delta)
         else:
-            self.calls[delta.fragment].answers[delta.who] = delta
+            self.by_fragment[delta.fragment].answers[delta.who] = delta
 
     def is_credible(self, delta: Contribution) -> bool:
         """Whether the token count of `delta` is plausible. If not, it waits in its round for a newer heartbeat."""
         return self._accounts.is_credible(delta, self._members)
 
     # --- closing -----------------------------------------------------------------------------------------------------
-    def settle(self, call: OpenCall, now: float) -> Iterator[Decision]:
+    def settle(self, round_: OpenRound, now: float) -> Iterator[Decision]:
         """Request deltas from the learners whose turn has come, then close, retry or abandon the round if due."""
-        called = {member.who for member in self._members.awaited()} - call.plan.skipped
-        if len(called | {answer.who for answer in self._included(call.answers.values())}) < self._quorum:
-            # Learners that the plan relied on are gone, so call everyone else now.
-            call.plan = RoundPlan()
-            call.deferred = dict.fromkeys(call.deferred, now)
-        if call.release(now):
-            yield Called(call)
+        asked = {member.who for member in self._members.awaited()} - round_.plan.skipped
+        if len(asked | {answer.who for answer in self._included(round_.answers.values())}) < self._quorum:
+            # Learners that the plan relied on are gone, so ask everyone else now.
+            round_.plan = RoundPlan()
+            round_.deferred = dict.fromkeys(round_.deferred, now)
+        if round_.release(now):
+            yield Requested(round_)
 
-        tally = self._tally(call, called)
+        tally = self._tally(round_, asked)
         # A quorum of only idle learners that are done with the fragment leaves nothing to merge.
         if tally.deltas and self._is_quorum(tally.answered):
-            is_complete = self._is_complete(call, tally, now)
-            closes_at = self._grace_deadline(call, tally, now, is_complete=is_complete)
+            is_complete = self._is_complete(round_, tally, now)
+            closes_at = self._grace_deadline(round_, tally, now, is_complete=is_complete)
             if is_complete or now >= closes_at:
-                yield self._close(call, tally)
+                yield self._close(round_, tally)
             return
 
         # A round can lose its quorum, as when an idle learner leaves. Its deadline is then the retry again.
-        call.quorum_at = call.closes_at = None
-        if self._gives_up(call, tally, now):
-            yield from self._close_below_quorum(call, tally)
-        elif now >= call.retry_at(self.attempt_seconds()):
+        round_.quorum_at = round_.closes_at = None
+        if self._gives_up(round_, tally, now):
+            yield from self._close_below_quorum(round_, tally)
+        elif now >= round_.retry_at(self.attempt_seconds()):
             # If enough learners are there, they must be slower than expected, so give them twice as long.
             has_enough_learners = len(self._members.awaited()) >= self._quorum
-            yield call.attempt_again(now, patience=2 * call.patience if has_enough_learners else 1.0)
+            yield round_.attempt_again(now, patience=2 * round_.patience if has_enough_learners else 1.0)
 
-    def _tally(self, call: OpenCall, called: set[Who]) -> _Tally:
-        deltas = self._included(answer for _, answer in sorted(call.answers.items()) if self.is_credible(answer))
-        done = {member.who for member in self._members.awaited() if member.is_done_with(call.fragment)}
-        return _Tally(called, deltas, done, answered={delta.who for delta in deltas} | done)
+    def _tally(self, round_: OpenRound, asked: set[Who]) -> _Tally:
+        deltas = self._included(answer for _, answer in sorted(round_.answers.items()) if self.is_credible(answer))
+        done = {member.who for member in self._members.awaited() if member.is_done_with(round_.fragment)}
+        return _Tally(asked, deltas, done, answered={delta.who for delta in deltas} | done)
 
     def _included(self, deltas: Iterable[Contribution]) -> list[Contribution]:
         """Drop the deltas of excluded learners, whose work is then overwritten as if they had missed the round."""
         excluded = self._members.excluded()
         return [delta for delta in deltas if delta.who[0] not in excluded]
 
-    def _held(self, call: OpenCall) -> list[Contribution]:
+    def _held(self, round_: OpenRound) -> list[Contribution]:
         """Return the deltas of leaving learners that this round may merge."""
-        return self._included(self.last_deltas.of(call.fragment))
+        return self._included(self.last_deltas.of(round_.fragment))
 
     def _is_quorum(self, learners: Iterable[Who]) -> bool:
         """Whether these learners form a quorum. Names are counted, so that a restarted learner counts only once."""
         return len({name for name, _ in learners}) >= self._quorum
 
-    def _is_complete(self, call: OpenCall, tally: _Tally, now: float) -> bool:
+    def _is_complete(self, round_: OpenRound, tally: _Tally, now: float) -> bool:
         """Whether the round has nobody left to wait for."""
-        if self._ending.is_overdue and self.last_deltas.of(call.fragment):
+        if self._ending.is_overdue and self.last_deltas.of(round_.fragment):
             return True  # the syncer is about to exit, which would lose the held deltas
-        required = tally.called - call.plan.optional
-        if call.follows_outage and now < self._outage.patient_until:
+        required = tally.asked - round_.plan.optional
+        if round_.follows_outage and now < self._outage.patient_until:
             # These deltas cover the whole outage, so even stalled and optional learners are worth waiting for.
-            required |= self._with_pending_work(call)
-        if call.drains:
+            required |= self._with_pending_work(round_)
+        if round_.drains:
             # The others have stopped training, so waiting for a silent learner to return costs them no work.
-            required |= self._missing_with_work(call, now)
+            required |= self._missing_with_work(round_, now)
         return required <= tally.answered
 
-    def _with_pending_work(self, call: OpenCall) -> set[Who]:
-        """Return the called learners whose unmerged work on the fragment this round would overwrite."""
-        training = {member.who for member in self._members.staying() if member.step_seconds}
-        return {who for who in training - call.plan.skipped if self._accounts.ledger.pending(who, call.fragment) > 0}
+    def _with_pending_work(self, round_: OpenRound) -> set[Who]:
+        """Return the learners that this round asks, and whose unmerged work on the fragment it would overwrite."""
+        asked = {member.who for member in self._members.staying() if member.step_seconds} - round_.plan.skipped
+        return {who for who in asked if self._accounts.ledger.pending(who, round_.fragment) > 0}
 
-    def _missing_with_work(self, call: OpenCall, now: float) -> set[Who]:
+    def _missing_with_work(self, round_: OpenRound, now: float) -> set[Who]:
         """Return the lost learners that may still return, and may have work on the fragment."""
         missing = self._ending.missing(self._members, now)
-        return {member.who for member in missing if not member.is_done_with(call.fragment)}
+        return {member.who for member in missing if not member.is_done_with(round_.fragment)}
 
-    def _grace_deadline(self, call: OpenCall, tally: _Tally, now: float, *, is_complete: bool) -> float:
+    def _grace_deadline(self, round_: OpenRound, tally: _Tally, now: float, *, is_complete: bool) -> float:
         """Return when a round with a quorum closes. The grace window starts the first time that this is called.
 
-        A quorum of only those learners that were called early is the exception. Example: a far learner is called 1 s
+        A quorum of only those learners that were asked early is the exception. Example: a far learner is asked 1 s
         early and answers 0.1 s before the round even begins. With a window of 0.3 s from then, the round would close
         before the near learners, which need up to one step of 0.5 s. So the window provisionally starts when their
         deltas are due, and starts again with the first of them.
         """
-        has_only_early_deltas = tally.answered <= call.plan.leads.keys() and not is_complete
-        if call.quorum_at is None and not has_only_early_deltas:
-            call.quorum_at, call.closes_at = now, self._start_grace_window(call, now)
-        elif call.closes_at is None:
+        has_only_early_deltas = tally.answered <= round_.plan.leads.keys() and not is_complete
+        if round_.quorum_at is None and not has_only_early_deltas:
+            round_.quorum_at, round_.closes_at = now, self._start_grace_window(round_, now)
+        elif round_.closes_at is None:
             if self.latencies.quorum.value is None:  # or the window would stay at its limit if the others never answer
                 self.latencies.quorum.take(0.0)
-            call.closes_at = max(now, call.due_at) + max(self._grace_seconds(call), self._jitter_seconds())
+            round_.closes_at = max(now, round_.due_at) + max(self._grace_seconds(round_), self._jitter_seconds())
         limit = self._clock.settings.grace_seconds
-        awaits_return = call.drains and limit > 0 and self._missing_with_work(call, now) - tally.answered
+        awaits_return = round_.drains and limit > 0 and self._missing_with_work(round_, now) - tally.answered
         if awaits_return:
             # A learner that returns needs time to answer. If it stays silent, the round is complete before this.
-            call.closes_at = max(call.closes_at, call.begins_at + RETURN_SECONDS + limit)
-        return call.closes_at
+            round_.closes_at = max(round_.closes_at, round_.begins_at + RETURN_SECONDS + limit)
+        return round_.closes_at
 
-    def _start_grace_window(self, call: OpenCall, now: float) -> float:
+    def _start_grace_window(self, round_: OpenRound, now: float) -> float:
         """Record that a round has reached its quorum, and return the time until which it waits for more deltas.
 
         Example: a round begins at 10 s, and its deltas are due between 10.2 s and 10.6 s. The quorum is in at 10.3 s,
         and equation 3 allows 0.1 s. Closing at 10.4 s would discard most deltas, so the window ends 0.25 s
         after the last ones are due, at 10.85 s (see `jitter_allowance`).
         """
-        expected_from = call.begins_at + call.plan.transit
-        self.latencies.answer.take(max(0.0, now - call.attempt_at))
-        is_typical = call.attempt == 1 and not call.drains
+        expected_from = round_.begins_at + round_.plan.transit
+        self.latencies.answer.take(max(0.0, now - round_.attempt_at))
+        is_typical = round_.attempt == 1 and not round_.drains
         if is_typical:
             self.latencies.quorum.take(max(0.0, now - expected_from))
 
         limit = self._clock.settings.grace_seconds
-        grace = limit if call.drains else self._grace_seconds(call)
+        grace = limit if round_.drains else self._grace_seconds(round_)
         # The window starts once deltas can arrive, but --grace-seconds counts from the beginning of the round.
-        latest = max(now, call.begins_at) + limit
+        latest = max(now, round_.begins_at) + limit
         closes_at = min(max(now, expected_from) + grace, latest)
         # At the end, the idle pacer answers at once, and would beat equal learners that are in their last step.
         if not limit and self._ending.state == "running":
@@ -294,16 +295,16 @@ class OpenRounds:
         if not self._clock.settings.max_lead:
             return closes_at  # the published method has only equation 3
         # If the quorum itself is late, the hub may have stalled, which has delayed the other deltas too.
-        return max(closes_at, max(now, call.due_at) + self._jitter_seconds())
+        return max(closes_at, max(now, round_.due_at) + self._jitter_seconds())
 
     def _jitter_seconds(self) -> float:
         """Return how long a round waits for a delta that is overdue."""
         return min(self._clock.settings.grace_seconds, jitter_allowance(self._clock.step_seconds))
 
-    def _grace_seconds(self, call: OpenCall) -> float:
+    def _grace_seconds(self, round_: OpenRound) -> float:
         """Return how long a round waits for more deltas after its quorum. After an outage, it is a sync interval."""
         settings = self._clock.settings
-        if call.follows_outage:
+        if round_.follows_outage:
             return min(settings.grace_seconds, max(OUTAGE_SECONDS, self._clock.cycle_seconds))
         return grace_seconds(
             tau=self.tau,
@@ -314,10 +315,10 @@ class OpenRounds:
             limit=settings.grace_seconds,
         )
 
-    def _close(self, call: OpenCall, tally: _Tally) -> ClosedRound:
-        held = [delta for delta in self._held(call) if delta.who not in tally.answered]
-        unreported = [answer for _, answer in sorted(call.answers.items()) if not self.is_credible(answer)]
-        return call.close([*tally.deltas, *held], unreported)
+    def _close(self, round_: OpenRound, tally: _Tally) -> ClosedRound:
+        held = [delta for delta in self._held(round_) if delta.who not in tally.answered]
+        unreported = [answer for _, answer in sorted(round_.answers.items()) if not self.is_credible(answer)]
+        return round_.close([*tally.deltas, *held], unreported)
 
     # --- below the quorum --------------------------------------------------------------------------------------------
     def attempt_seconds(self) -> float:
@@ -335,67 +336,68 @@ class OpenRounds:
         slowest = max(member.credible_step_seconds for member in awaited)
         return max(self._clock.interval_seconds, 2 * slowest, 2 * self.latencies.answer.value_or_zero, JITTER_SECONDS)
 
-    def _gives_up(self, call: OpenCall, tally: _Tally, now: float) -> bool:
+    def _gives_up(self, round_: OpenRound, tally: _Tally, now: float) -> bool:
         """Whether a round should stop waiting for its quorum. That happens only before a stop or at the run's end."""
         if self._ending.is_stopping:
-            return self._gives_up_before_stop(call, tally)
+            return self._gives_up_before_stop(round_, tally)
         if self._ending.state == "draining":
-            return self._gives_up_last_round(call, tally, now)
+            return self._gives_up_last_round(round_, tally, now)
         return False  # in the middle of a run, a round waits for as long as it takes
 
-    def _gives_up_before_stop(self, call: OpenCall, tally: _Tally) -> bool:
-        if not self.last_deltas.of(call.fragment):
+    def _gives_up_before_stop(self, round_: OpenRound, tally: _Tally) -> bool:
+        if not self.last_deltas.of(round_.fragment):
             return False  # the next syncer repeats the round, and only held deltas would not reach it
-        return self._ending.is_overdue or tally.called <= tally.answered
+        return self._ending.is_overdue or tally.asked <= tally.answered
 
-    def _gives_up_last_round(self, call: OpenCall, tally: _Tally, now: float) -> bool:
+    def _gives_up_last_round(self, round_: OpenRound, tally: _Tally, now: float) -> bool:
         # A run can reach its end without any merge. For example, a quorum of two learners takes all its steps
         # in a second, and then waits, but their uploads take a minute. They are still there, and they still have work
         # on this fragment, so the deadline does not apply.
         idle = sum(member.is_idle for member in self._members.awaited())
         is_work_owed = len(tally.done) < self._quorum <= idle
-        if self._ending.is_out_of_time(self.attempt_seconds(), call.plan.response, now) and not is_work_owed:
+        if self._ending.is_out_of_time(self.attempt_seconds(), round_.plan.response, now) and not is_work_owed:
             return True
 
         present = {member.who for member in self._members.live() if not member.is_excluded}
-        may_answer = present | self._missing_with_work(call, now)
+        may_answer = present | self._missing_with_work(round_, now)
         if may_answer - tally.answered:
             return False
         if tally.answered == tally.done:
             return True  # nobody has any work to send
         # Deltas that are too few even with the held ones are kept until the deadline, in case another learner joins.
-        return self._is_quorum(tally.answered | {delta.who for delta in self._held(call)})
+        return self._is_quorum(tally.answered | {delta.who for delta in self._held(round_)})
 
-    def _close_below_quorum(self, call: OpenCall, tally: _Tally) -> Iterator[Decision]:
+    def _close_below_quorum(self, round_: OpenRound, tally: _Tally) -> Iterator[Decision]:
         """End a round that lacks a quorum: merge it if deltas of leaving learners make up the rest, or abandon it."""
-        deltas = {delta.who: delta for delta in (*self._held(call), *tally.deltas)}
+        deltas = {delta.who: delta for delta in (*self._held(round_), *tally.deltas)}
         is_met = self._is_quorum((*deltas, *tally.done))
         if is_met and deltas:
-            yield call.close(deltas.values())
+            yield round_.close(deltas.values())
             return
-        del self.calls[call.fragment]
-        self.last_deltas.discard(call.fragment)
-        yield Abandoned(call, is_unmet=not is_met)
+        del self.by_fragment[round_.fragment]
+        self.last_deltas.discard(round_.fragment)
+        yield Abandoned(round_, is_unmet=not is_met)
 
     def is_hopeless(self) -> bool:
         """Whether the present learners cannot complete any open round, so that a stop need not wait for one."""
-        if any(call.closes_at is not None for call in self.calls.values()):
+        if any(round_.closes_at is not None for round_ in self.by_fragment.values()):
             return False  # that round already has its quorum
         return len(self._members.awaited()) < self._quorum
 
     def deadlines(self) -> Iterator[float]:
         """Yield the times at which an open round must be closed or retried, or must request a further delta."""
         attempt_seconds = self.attempt_seconds()
-        for call in self.accepting():
-            yield call.retry_at(attempt_seconds) if call.closes_at is None else call.closes_at
-            yield from call.deferred.values()
+        for round_ in self.accepting():
+            yield round_.retry_at(attempt_seconds) if round_.closes_at is None else round_.closes_at
+            yield from round_.deferred.values()
 
     # --- results of merges -------------------------------------------------------------------------------------------
     def merge_of(self, round_id: int) -> ClosedRound:
         """Return the merge in flight for round `round_id`. Raises LookupError if there is none."""
-        return {call.round_id: call.merge for call in self.calls.values() if call.merge is not None}[round_id]
+        merges = {round_.round_id: round_.merge for round_ in self.by_fragment.values() if round_.merge is not None}
+        return merges[round_id]
 
-    def merged(self, call: OpenCall, merge_seconds: float, log_seconds: float) -> None:
+    def merged(self, round_: OpenRound, merge_seconds: float, log_seconds: float) -> None:
         """Remove a round whose merge has been booked, and record how long it took."""
         hidden = min(log_seconds, MAX_LOG_SHARE * self._clock.schedule.P * self._clock.interval_seconds)
         if self._clock.settings.max_lead:
@@ -404,18 +406,18 @@ class OpenRounds:
         else:  # the overlap is fixed, as in the paper, so the log's latency shortens the grace window
             self.latencies.sync.take(merge_seconds + hidden)
         self.latencies.log_writes.append(log_seconds)
-        del self.calls[call.fragment]
-        call.merge = None  # break the reference cycle, which would keep the deltas in memory
-        self.last_deltas.prune(call.fragment)
+        del self.by_fragment[round_.fragment]
+        round_.merge = None  # break the reference cycle, which would keep the deltas in memory
+        self.last_deltas.prune(round_.fragment)
 
-    def failed(self, call: OpenCall, now: float) -> Called:
+    def failed(self, round_: OpenRound, now: float) -> Requested:
         """Request new deltas for a round whose merge failed. Raises Diverged after FAILED_MERGES failures in a row."""
-        call.failures += 1
-        self.last_deltas.discard(call.fragment)  # one of them may be the cause
-        if call.failures >= FAILED_MERGES:
+        round_.failures += 1
+        self.last_deltas.discard(round_.fragment)  # one of them may be the cause
+        if round_.failures >= FAILED_MERGES:
             raise Diverged(
-                f"run {self._clock.settings.run} has diverged: merging fragment {call.fragment} produced non-finite "
+                f"run {self._clock.settings.run} has diverged: merging fragment {round_.fragment} produced non-finite "
                 f"values {FAILED_MERGES} times in a row; the last good state is saved; start a new run (--init "
                 "continues from its model) with a lower --outer-lr or --outer-momentum"
             )
-        return call.attempt_again(now, call.patience)
+        return round_.attempt_again(now, round_.patience)

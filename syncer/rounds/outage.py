@@ -5,7 +5,7 @@ overwrites that work. Two rules prevent this:
 
 1. A restarted syncer opens no round until the learners that were live before are back.
 2. Each fragment's first round after an outage has a longer grace window, and also waits for learners that are
-   stalled or usually too slow. A learner whose uplink cannot carry the fragment is still not called.
+   stalled or usually too slow. A learner whose uplink cannot carry the fragment is still not asked.
 
 Example: the syncer is down for 40 s. Learner a reconnects at once, and b two seconds later. Without these rules, a's
 deltas would be merged alone, and b would lose 40 s of work on those fragments.
@@ -36,7 +36,7 @@ class Outage:
         self._fragments = fragments
         self._patience_seconds = patience_seconds
         self._return_by = 0.0
-        self._uncalled: set[int] = set()
+        self._unrequested: set[int] = set()
         """Fragments that have not had a round since the outage."""
 
     def expect(self, names: Iterable[str], now: float) -> None:
@@ -59,12 +59,12 @@ class Outage:
 
     def ended(self) -> None:
         """Record the end of an outage, so that each fragment's next round waits longer for its deltas."""
-        self._uncalled = set(range(self._fragments))
+        self._unrequested = set(range(self._fragments))
 
     def take_first_round(self, fragment: int, now: float) -> bool:
         """Record that a round opens, and return whether it is the fragment's first since an outage."""
-        if len(self._uncalled) == self._fragments:  # the very first round after the outage
+        if len(self._unrequested) == self._fragments:  # the very first round after the outage
             self.patient_until = now + self._patience_seconds
-        is_first = fragment in self._uncalled
-        self._uncalled.discard(fragment)
+        is_first = fragment in self._unrequested
+        self._unrequested.discard(fragment)
         return is_first

@@ -19,7 +19,7 @@ from ...common.net.messages import LearnerHeartbeat
 from ...common.run.tape import TapeWriter
 from ...common.schema import Record
 from .membership import Member
-from .types import COVERED, Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost
+from .types import COVERED, Abandoned, ClosedRound, Contribution, Decision, Drained, Lost, Requested
 
 RECORDED: set[str] = set()
 """The names of the methods of `Rounds` whose calls are written to the tape, for later replay."""
@@ -114,7 +114,7 @@ def to_row(value: Any) -> Any:
             return {name: getattr(value, name) for name in ("who", *COVERED)}
         case Member():
             return list(value.who)
-        case Called() | ClosedRound() | Abandoned() | Lost() | Drained():
+        case Requested() | ClosedRound() | Abandoned() | Lost() | Drained():
             return _decision_row(value)
         case Record():
             return msgspec.to_builtins(value)
@@ -125,13 +125,13 @@ def to_row(value: Any) -> Any:
 
 def _decision_row(decision: Decision) -> list[Any]:
     match decision:
-        case Called(call):
-            deferred = sorted(name for name, _ in call.deferred)
-            return ["call", call.round_id, call.fragment, call.version, call.attempt, call.t, deferred]
-        case ClosedRound(call, answers, unreported):
-            return ["merge", call.round_id, [list(a.who) for a in answers], [list(a.who) for a in unreported]]
-        case Abandoned(call, is_unmet):
-            return ["abandoned", call.round_id, is_unmet]
+        case Requested(round_):
+            deferred = sorted(name for name, _ in round_.deferred)
+            return ["call", round_.round_id, round_.fragment, round_.version, round_.attempt, round_.t, deferred]
+        case ClosedRound(round_, answers, unreported):
+            return ["merge", round_.round_id, [list(a.who) for a in answers], [list(a.who) for a in unreported]]
+        case Abandoned(round_, is_unmet):
+            return ["abandoned", round_.round_id, is_unmet]
         case Lost(member):
             return ["lost", *member.who]
         case Drained():

@@ -12,7 +12,7 @@ reproduces every decision.
     ending     the last rounds of a run, or of a stopping syncer       ending.py
     outage     who is waited for after a restart or another outage     outage.py
 
-A round opens, calls its distant and slow learners (lead_times.py), begins by calling the rest, closes, and is merged.
+A round opens, asks its distant and slow learners (lead_times.py), begins by asking the rest, closes, and is merged.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any
 
 from ...common.config import RunSettings
 from ...common.data.plan import SharedJob
-from ...common.net.messages import Call, LearnerHeartbeat, Who
+from ...common.net.messages import DeltaRequest, LearnerHeartbeat, Who
 from ...common.run.tape import TapeWriter
 from ..data.progress import JobProgress
 from .accounts import Accounts
@@ -41,7 +41,7 @@ from .outage import Outage
 from .pacing import is_out_of_data
 from .recording import Recorder, recorded
 from .saved import SavedRounds
-from .types import Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost, OpenCall
+from .types import Abandoned, ClosedRound, Contribution, Decision, Drained, Lost, OpenRound, Requested
 
 MANY_MEMBERS = 64
 SURVEY_SECONDS = 0.2
@@ -236,12 +236,12 @@ class Rounds:
         if log_seconds >= OUTAGE_SECONDS:
             self.ending.restart_wait()
         self.accounts.book(merge)
-        self.open.merged(merge.call, seconds, log_seconds)
+        self.open.merged(merge.round, seconds, log_seconds)
 
     @recorded
-    def failed(self, round_id: int, now: float) -> Called:
+    def failed(self, round_id: int, now: float) -> Requested:
         """Request new deltas for a round whose merge was not finite. Raises Diverged if that keeps happening."""
-        return self.open.failed(self.open.merge_of(round_id).call, now)
+        return self.open.failed(self.open.merge_of(round_id).round, now)
 
     # --- decisions of the syncer and the user ------------------------------------------------------------------------
     @recorded
@@ -298,8 +298,8 @@ class Rounds:
     def reconnected(self) -> None:
         """Record that the broker is back. Learners reconnect seconds apart, so the next rounds wait for them."""
         self.outage.ended()
-        for call in self.open.calls.values():
-            call.follows_outage = True
+        for round_ in self.open.by_fragment.values():
+            round_.follows_outage = True
 
     @recorded
     def finish(self) -> None:
@@ -325,8 +325,8 @@ class Rounds:
         elif is_out_of_data(self.members, self.settings.quorum, now, is_restarted=self.term > 1):
             self._end(now, "all scripts stopped early, or reached the end of their data")
 
-        for call in self.open.accepting():
-            decisions += self._settle(call, now)
+        for round_ in self.open.accepting():
+            decisions += self._settle(round_, now)
         if now >= self._opens_at(now):
             decisions += self._open_next_round(now)
         if self.ending.is_stopping:
@@ -342,16 +342,16 @@ class Rounds:
         """Return when the next `tick` is due if no message arrives; at most 1 s after `now`."""
         return max(now, min(now + 1.0, *self.open.deadlines(), self._opens_at(now)))
 
-    def _settle(self, call: OpenCall, now: float) -> Iterator[Decision]:
-        for decision in self.open.settle(call, now):
+    def _settle(self, round_: OpenRound, now: float) -> Iterator[Decision]:
+        for decision in self.open.settle(round_, now):
             # After a stop, the next syncer repeats an abandoned round. Otherwise it was the fragment's last.
             if isinstance(decision, Abandoned) and not self.ending.is_stopping:
-                self.accounts.final.add(call.fragment)
+                self.accounts.final.add(round_.fragment)
                 if decision.is_unmet:
-                    self.ending.unmet.add(call.fragment)
-            if call.drains and isinstance(decision, Abandoned | ClosedRound):
-                done = {member.who for member in self.members.awaited() if member.is_done_with(call.fragment)}
-                self.ending.done[call.fragment] = done
+                    self.ending.unmet.add(round_.fragment)
+            if round_.drains and isinstance(decision, Abandoned | ClosedRound):
+                done = {member.who for member in self.members.awaited() if member.is_done_with(round_.fragment)}
+                self.ending.done[round_.fragment] = done
             yield decision
 
     def _opens_at(self, now: float) -> float:
@@ -379,12 +379,12 @@ class Rounds:
         plan = plan_round(
             self.settings, self.sizes, members, round_id=clock.round_id, step=clock.step_seconds, begins_at=begins_at
         )
-        call = self._open(fragment, plan, begins_at, now)
+        round_ = self._open(fragment, plan, begins_at, now)
         clock.round_opened(plan, begins_at, now)
-        yield Called(call)
+        yield Requested(round_)
 
-    def _open(self, fragment: int, plan: RoundPlan, begins_at: float, now: float) -> OpenCall:
-        call = OpenCall(
+    def _open(self, fragment: int, plan: RoundPlan, begins_at: float, now: float) -> OpenRound:
+        round_ = OpenRound(
             round_id=self.clock.take_round_id(),
             t=self.clock.t,
             fragment=fragment,
@@ -395,8 +395,8 @@ class Rounds:
             drains=self.ending.state == "draining",
             follows_outage=self.outage.take_first_round(fragment, now),
         )
-        self.open.add(call, now)
-        return call
+        self.open.add(round_, now)
+        return round_
 
     # --- the end -----------------------------------------------------------------------------------------------------
     def _end(self, now: float, early_because: str = "") -> None:
@@ -410,59 +410,60 @@ class Rounds:
         if self.outage.returning:
             return  # as in `_opens_at`, no round opens without them
         ending = self.ending
-        room = self.open.free_calls
+        room = self.open.free_slots
         unfinished = [p for p in range(len(self.sizes)) if p not in self.accounts.final]
-        waiting = [p for p in unfinished if p not in self.open.calls]
+        waiting = [p for p in unfinished if p not in self.open.by_fragment]
         ending.note_opening(len(waiting), room, now)
         for fragment in waiting[:room]:
-            yield Called(self._open_unscheduled(fragment, now))
+            yield Requested(self._open_unscheduled(fragment, now))
         if not unfinished:
             ending.finish()
             yield Drained()
 
     def _merge_last_deltas(self, now: float) -> Iterator[Decision]:
         """Before a stop, open a round for each fragment with deltas of leaving learners, since these are not saved."""
-        fragments = {delta.fragment for delta in self.open.last_deltas} - self.open.calls.keys()
-        for fragment in sorted(fragments)[: self.open.free_calls]:
-            call = self._open_unscheduled(fragment, now)
-            yield Called(call)
-            yield from self._settle(call, now)
+        fragments = {delta.fragment for delta in self.open.last_deltas} - self.open.by_fragment.keys()
+        for fragment in sorted(fragments)[: self.open.free_slots]:
+            round_ = self._open_unscheduled(fragment, now)
+            yield Requested(round_)
+            yield from self._settle(round_, now)
 
-    def _open_unscheduled(self, fragment: int, now: float) -> OpenCall:
+    def _open_unscheduled(self, fragment: int, now: float) -> OpenRound:
         members = self.members.awaited()
         plan = plan_last_round(self.settings, self.sizes[fragment], members, step=self.clock.step_seconds, now=now)
         return self._open(fragment, plan, now, now)
 
     # --- messages ----------------------------------------------------------------------------------------------------
-    def wire_calls(self) -> tuple[Call, ...]:
-        """Return the request for deltas (a Call message) of each round that still accepts them, oldest first."""
-        return tuple(map(self.wire_call, self.open.accepting()))
+    def wire_requests(self) -> tuple[DeltaRequest, ...]:
+        """Return the request of each round that still accepts deltas, oldest first."""
+        return tuple(map(self.wire_request, self.open.accepting()))
 
-    def wire_call(self, call: OpenCall) -> Call:
-        return Call(
+    def wire_request(self, round_: OpenRound) -> DeltaRequest:
+        return DeltaRequest(
             run=self.settings.run,
             term=self.term,
-            round_id=call.round_id,
-            t=call.t,
-            fragment=call.fragment,
-            version=call.version,
-            attempt=call.attempt,
-            contributors=self.accounts.contributors[call.fragment],
-            deferred=tuple(sorted({name for name, _ in call.deferred.keys() - call.answers.keys()})),
-            is_final=call.drains,
+            round_id=round_.round_id,
+            t=round_.t,
+            fragment=round_.fragment,
+            version=round_.version,
+            attempt=round_.attempt,
+            contributors=self.accounts.contributors[round_.fragment],
+            deferred=tuple(sorted({name for name, _ in round_.deferred.keys() - round_.answers.keys()})),
+            is_final=round_.drains,
         )
 
     # --- recovery ----------------------------------------------------------------------------------------------------
     def to_record(self, merges: Sequence[ClosedRound] = ()) -> SavedRounds:
         """Return the state from which another syncer continues, as it will be once `merges` are durable.
 
-        Open calls and held deltas are not kept. An open round is called again unless a later one has been merged.
+        Open rounds and held deltas are not kept. An open round is repeated unless a later one has been merged.
         The result refers to live state, so encode or copy it before the next input.
         """
         accounts = copy.deepcopy(self.accounts) if merges else self.accounts
         for merge in merges:
             accounts.book(merge)
-        repeated = [call.round_id for call in self.open.calls.values() if call.round_id > accounts.merged_round]
+        open_ids = [round_.round_id for round_ in self.open.by_fragment.values()]
+        repeated = [round_id for round_id in open_ids if round_id > accounts.merged_round]
         live = {member.name for member in self.members.staying()}
         return SavedRounds(
             clock=self.clock.to_record(round_id=min(repeated, default=self.clock.round_id)),

@@ -1,4 +1,4 @@
-"""Round types: the contributions that an open call collects, and the decisions that `Rounds.tick` returns."""
+"""Round types: the contributions that an open round collects, and the decisions that `Rounds.tick` returns."""
 
 from __future__ import annotations
 
@@ -59,8 +59,8 @@ COVERED = tuple(f.name for f in fields(Contribution) if f.name not in ("who", "o
 
 
 @dataclass
-class OpenCall:
-    """One open round: the request (call) for a fragment's deltas, its timing, and the deltas received so far."""
+class OpenRound:
+    """One open round: the request for a fragment's deltas, its timing, and the deltas received so far."""
 
     round_id: int
     t: int
@@ -104,7 +104,7 @@ class OpenCall:
         response = self.plan.horizon if self.drains else self.plan.response
         return self.attempt_at + max(self.patience * usual_seconds, 2 * response)
 
-    def attempt_again(self, now: float, patience: float) -> Called:
+    def attempt_again(self, now: float, patience: float) -> Requested:
         """Retry the round: drop the deltas received so far, and return the decision to ask all learners again."""
         self.attempt += 1
         self.attempt_at = now
@@ -113,7 +113,7 @@ class OpenCall:
         self.deferred = {}
         self.plan = RoundPlan()
         self.quorum_at = self.closes_at = self.merge = None
-        return Called(self)
+        return Requested(self)
 
     def close(self, deltas: Iterable[Contribution], unreported: Iterable[Contribution] = ()) -> ClosedRound:
         """Close the round and return it for merging. The deltas are sorted, so their arrival order has no effect."""
@@ -122,10 +122,10 @@ class OpenCall:
 
 
 @dataclass(frozen=True)
-class Called:
+class Requested:
     """The decision to broadcast a request for deltas, because it is new, is retried, or now addresses more learners."""
 
-    call: OpenCall
+    round: OpenRound
 
 
 @dataclass(frozen=True)
@@ -135,7 +135,7 @@ class ClosedRound:
     The `unreported` answers are excluded, because they claim more work than their learners' reports allow.
     """
 
-    call: OpenCall
+    round: OpenRound
     answers: tuple[Contribution, ...]
     unreported: tuple[Contribution, ...]
 
@@ -149,7 +149,7 @@ class ClosedRound:
 class Abandoned:
     """A round at the end of a run, or before a stop, ended without a merge. The fragment keeps its version."""
 
-    call: OpenCall
+    round: OpenRound
     is_unmet: bool
     """True if the round missed its quorum; False if the learners had no work left to send."""
 
@@ -166,4 +166,4 @@ class Drained:
     """The decision that merging is over, because every fragment has had its last round."""
 
 
-Decision = Called | ClosedRound | Abandoned | Lost | Drained
+Decision = Requested | ClosedRound | Abandoned | Lost | Drained

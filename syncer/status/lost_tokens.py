@@ -61,7 +61,7 @@ class LostTokenCauses:
     def before_merge(self, rounds: Rounds, closed: ClosedRound) -> None:
         """Record the pending tokens of the learners that missed this round, to count them as late, not overwritten."""
         contributors = {answer.who for answer in closed.answers}
-        fragment = closed.call.fragment
+        fragment = closed.round.fragment
         weight = rounds.sizes[fragment] / sum(rounds.sizes)
         for name, losses in self._names.items():
             member = rounds.members.by_name.get(name)

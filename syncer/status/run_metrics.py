@@ -194,7 +194,7 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str) -> RunMetri
         quorum_state=f"{able} of {settings.quorum}" if able < settings.quorum else "met",
         learners_live=len(members.live()),
         typical_step_seconds=round(step_seconds, 6),
-        calls_open=len(rounds.open.calls),
+        calls_open=len(rounds.open.by_fragment),
         durable_version=sum(rounds.accounts.versions),
         merge_interval_seconds=round(max(1.0, rounds.clock.schedule.steps_between) * rounds.step_seconds, 6),
         useful_share=round(total.merged / total.reported, 4) if total.reported else 0.0,

@@ -84,7 +84,7 @@ class Telemetry:
     def report_merge(
         self, model: GlobalModel, closed: ClosedRound, merged: MergeResult, t: int, seconds: float
     ) -> None:
-        fragment = model.plan.fragments[closed.call.fragment]
+        fragment = model.plan.fragments[closed.round.fragment]
         self._merged_at = round(time.time(), 3)
         names = [a.who[0] for a in closed.answers]
         tokens = sum(a.tokens for a in closed.answers)
@@ -92,11 +92,11 @@ class Telemetry:
             "merged",
             fragment=fragment.index,
             version=merged.version,
-            round_id=closed.call.round_id,
+            round_id=closed.round.round_id,
             step=t,
             contributors=len(names),
             learners=",".join(names[:16]),
-            attempt=closed.call.attempt,
+            attempt=closed.round.attempt,
             tokens=tokens,
             last_deltas=sum(answer.is_last for answer in closed.answers),
             seconds=round(seconds, 6),

@@ -352,9 +352,9 @@ class StatusTracker:
                 self._peak_lr = max(self._peak_lr, member.heartbeat.peak_lr)
 
     def _learner(self, rounds: Rounds, member: Member, awaited: Collection[str]) -> LearnerMetrics:
-        oldest_call = min(rounds.open.calls.values(), key=lambda call: call.round_id, default=None)
-        answer = oldest_call.answers.get(member.who) if oldest_call else None
-        is_done = oldest_call is not None and member.is_done_with(oldest_call.fragment)
+        oldest_round = min(rounds.open.by_fragment.values(), key=lambda round_: round_.round_id, default=None)
+        answer = oldest_round.answers.get(member.who) if oldest_round else None
+        is_done = oldest_round is not None and member.is_done_with(oldest_round.fragment)
         return learner_metrics(
             rounds,
             member,
@@ -417,7 +417,7 @@ def _count_merge(sums: MetricsTracker, rounds: Rounds, closed: ClosedRound, now:
     sums.steps_between = max(1.0, rounds.clock.schedule.steps_between)
     sums.record_step(rounds.clock.t, len(rounds.members.live()))
     # An idle learner that had no work on the fragment has not missed the round.
-    done = {member.who for member in rounds.members.awaited() if member.is_done_with(closed.call.fragment)}
+    done = {member.who for member in rounds.members.awaited() if member.is_done_with(closed.round.fragment)}
     expected = rounds.may_answer() - len(done - {answer.who for answer in closed.answers})
     sums.record_merge(now, contributors=answered, live=expected, typical_seconds=rounds.step_seconds, seconds=seconds)
 
@@ -442,8 +442,8 @@ def _waiting_for(syncer: SyncerState, about_hub: dict[str, Any], rounds: Rounds 
         return "learners"
     if rounds.is_running and all(member.is_idle for member in rounds.members.live()):
         return "data"
-    is_any_closing = any(call.closes_at is not None for call in rounds.open.calls.values())
-    return "deltas" if rounds.open.calls and not is_any_closing else ""
+    is_any_closing = any(round_.closes_at is not None for round_ in rounds.open.by_fragment.values())
+    return "deltas" if rounds.open.by_fragment and not is_any_closing else ""
 
 
 class _Wait:

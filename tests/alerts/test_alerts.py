@@ -132,7 +132,7 @@ def test_each_alert_fires_on_its_fault_and_none_fires_in_a_healthy_or_finished_r
         intervals = {ports["healthy"]: "5s", ports["faulty"]: "2s", ports["broker"]: "5s"}
         server = stack.enter_context(prometheus(tmp_path, intervals))
 
-        # This learner misses almost every call, because one of its steps takes two cycles.
+        # This learner misses almost every round, because one of its steps takes two cycles.
         stop_slow = learner("faulty", "slow", 1.0)
         assert [row["learner"] for row in server.wait_firing("DilocoLearnerWorkDiscarded")] == ["slow"]
         assert server.ever_fired("faulty") == {"DilocoLearnerWorkDiscarded"}

@@ -34,7 +34,7 @@ def test_one_of_two_is_killed_the_run_reports_it_and_continues_with_its_replacem
     assert set(counts) == {2}, "nothing was merged below the quorum"
 
 
-def test_forged_answers_to_an_open_call_are_refused_for_what_they_are_and_the_genuine_ones_are_merged(
+def test_forged_answers_to_an_open_round_are_refused_for_what_they_are_and_the_genuine_ones_are_merged(
     run: Run,
 ) -> None:
     absent = {"name": "learner-2", "incarnation": int(run.learner("learner-2")["incarnation"])}
@@ -51,7 +51,7 @@ def test_forged_answers_to_an_open_call_are_refused_for_what_they_are_and_the_ge
 
     with Probe(run.broker, "it") as probe:
         merges = len(run.events("syncer", "merged"))
-        with run.frozen("learner-2"):  # below the quorum, calls stay open
+        with run.frozen("learner-2"):  # below the quorum, rounds stay open
             wait_for(refused, "every forgery was refused for its reason", 60)
             wait_for(
                 lambda: any(r["message"].startswith("1 of the 2 learners") for r in run.events("syncer", "blocked")),

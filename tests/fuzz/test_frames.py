@@ -25,8 +25,8 @@ from decoupled_diloco.common.net.channels import Channel
 from decoupled_diloco.common.net.frames import decode, encode, split
 from decoupled_diloco.common.net.messages import (
     MESSAGES,
-    Call,
     Delta,
+    DeltaRequest,
     Fetch,
     Goodbye,
     Hello,
@@ -155,18 +155,22 @@ PAYLOADS = st.one_of(
 def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str, Message]:
     """One message of every kind, as fits the run now as can be."""
     heartbeats = [m for m in heard if isinstance(m, SyncerHeartbeat)]
-    calls = [m for m in heard if isinstance(m, Call)]
+    requests = [m for m in heard if isinstance(m, DeltaRequest)]
     term = heartbeats[-1].term if heartbeats else 1
-    call = calls[-1] if calls else Call(run=RUN, term=term, round_id=1, t=1, fragment=0, version=1, attempt=1)
+    request = (
+        requests[-1]
+        if requests
+        else DeltaRequest(run=RUN, term=term, round_id=1, t=1, fragment=0, version=1, attempt=1)
+    )
     who: dict[str, Any] = {"run": RUN, "name": name, "incarnation": incarnation}
     part = split(b"\0" * 64)[0]
     update: dict[str, Any] = {
         "run": RUN,
         "term": term,
-        "round_id": call.round_id,
-        "t": call.t,
-        "version": call.version + 1,
-        "fragment": call.fragment,
+        "round_id": request.round_id,
+        "t": request.t,
+        "version": request.version + 1,
+        "fragment": request.fragment,
         "codec": "int4",
         "digest": "ab" * 32,
     }
@@ -177,42 +181,42 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
         heartbeats[-1]
         if heartbeats
         else SyncerHeartbeat(run=RUN, term=term, state="running", t=1, steps=9, step_seconds=0.1, syncer=1),
-        call,
+        request,
         Hello(**who, role="learner", fingerprint="cd" * 32, bulk_connected=True, payload=b"\x90"),
         Welcome(**who, term=term, verdict="refused"),
         Notice(**who, term=term, kind="reset", message="forged"),
         LearnerHeartbeat(**who, term=term, local_steps=10, tokens=1280, **heartbeat),
         Metrics(**who, values=(("eval_loss", 10, 1.5), ("accuracy", 10, None))),
         Goodbye(**who, reason="left", local_steps=10, tokens=1280),
-        Fetch(**who, term=term, what="keyframe", fragment=call.fragment, version=call.version, chunks=(0,)),
+        Fetch(**who, term=term, what="keyframe", fragment=request.fragment, version=request.version, chunks=(0,)),
         Delta(
             **who,
             term=term,
-            round_id=call.round_id,
-            attempt=call.attempt,
-            base_version=call.version,
+            round_id=request.round_id,
+            attempt=request.attempt,
+            base_version=request.version,
             tokens_from=0,
             tokens_to=128,
             steps_from=0,
             steps_to=1,
             codec="int4",
-            fragment=call.fragment,
+            fragment=request.fragment,
             **part,
         ),
-        Update(**update, base_version=call.version, **part),
+        Update(**update, base_version=request.version, **part),
         Receipt(**who, term=term, upload=1, missing=(0,)),
         Keyframe(
             name="a",
             run=RUN,
             term=term,
-            t=call.t,
-            version=call.version,
+            t=request.t,
+            version=request.version,
             digest="ab" * 32,
             version_digest="ab" * 32,
-            fragment=call.fragment,
+            fragment=request.fragment,
             **part,
         ),
-        Seed(**who, term=term, digest="ab" * 32, fragment=call.fragment, **part),
+        Seed(**who, term=term, digest="ab" * 32, fragment=request.fragment, **part),
         Ping(run=RUN, name=name, nonce=1),
     ]
     return {message.KIND: replace(message, sequence=0) for message in made}

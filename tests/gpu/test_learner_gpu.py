@@ -18,7 +18,7 @@ from decoupled_diloco.learner.session import join
 from decoupled_diloco.monitor.doctor.device import check_device
 from manual_syncer import ManualSyncer, settings
 from ranks import results, run_ranks
-from session_mailbox import wait_for_call, wait_for_update
+from session_mailbox import wait_for_request, wait_for_update
 from simulated_gpu.controls import MODE
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
@@ -148,7 +148,7 @@ def train_in_a_run(model: nn.Module) -> None:
                 return session.step(tokens=8, loss=loss)
 
             step()
-            wait_for_call(session, syncer.call())
+            wait_for_request(session, syncer.request())
             step()
             assert syncer.delta().norm > 0
             new = syncer.merge()

@@ -59,7 +59,7 @@ def test_no_phase_needs_over_two_fragments_more_than_training(
         for device, pinned in (evaluation, ending):
             assert device <= training[0] + 2
             assert pinned <= training[1] + 2
-        assert all(session.adapter.versions), "every final call was answered"
+        assert all(session.adapter.versions), "every final request was answered"
         local_model = LocalModel(model, session.adapter.plan)
         for fragment, final in zip(session.adapter.plan.fragments, run.store.model.public, strict=True):
             assert torch.equal(local_model.vector(fragment), final)

@@ -141,7 +141,7 @@ class CheckedNetwork(VirtualNetwork):
         assert self._busy_ticks < 1000, f"the syncer does not busy-wait: at {self.now:.1f} s"
 
     def _merged(self, closed: ClosedRound, result: MergeResult | MergeFailed) -> None:
-        self._rounds[closed.call.fragment, closed.call.version] = closed
+        self._rounds[closed.round.fragment, closed.round.version] = closed
         super()._merged(closed, result)
 
     def merged_intervals(self) -> Intervals:
@@ -193,13 +193,13 @@ class CheckedNetwork(VirtualNetwork):
         )
         self._check_model("syncer", model.versions, model.public)
         if rounds.is_running and not rounds.settings.max_lead:
-            assert len(rounds.open.calls) <= rounds.open.tau, "the published schedule has at most tau open calls"
+            assert len(rounds.open.by_fragment) <= rounds.open.tau, "the published schedule has at most tau open rounds"
         assert rounds.ending.state != "drained" or not rounds.open.last_deltas, "no last delta is held after the end"
         for link in self.links:
             core, public = link.core, link.mailbox.public
             self._check_model(link.me.who, [each.version for each in public], [each.vector for each in public])
-            kept = len(core.outbox.calls), core.outbox.unconfirmed
-            assert max(kept) <= P, f"a learner keeps one call and one delta of a fragment: {kept} of {link.name}"
+            kept = len(core.outbox.requests), core.outbox.unconfirmed
+            assert max(kept) <= P, f"a learner keeps one request and one delta of a fragment: {kept} of {link.name}"
 
     def _check_model(self, holder: object, versions: Sequence[int], vectors: Sequence[Tensor]) -> None:
         before = self._versions.get(holder, versions)

@@ -113,7 +113,7 @@ class Schedule:
         """Upper bound of the time of the final model.
 
         A round opens each H / P steps. Its round takes two steps of the slowest learner, one to adopt the last version
-        and one to answer, and the grace window. Fetching and calling again have doubled their waits in the meantime.
+        and one to answer, and the grace window. Fetching and requesting again have doubled their waits in the meantime.
         """
         H, P, slowest = self.settings.sync_every, self.settings.fragments, max(self.step_seconds.values())
         rounds = math.ceil(self.settings.steps * P / H) + P

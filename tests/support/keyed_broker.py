@@ -13,7 +13,14 @@ from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.net.auth_keys import Key, Role, new_key
 from decoupled_diloco.common.net.channels import Channel, Endpoint
 from decoupled_diloco.common.net.frames import encode
-from decoupled_diloco.common.net.messages import Call, Hello, LearnerHeartbeat, Message, SyncerHeartbeat, Welcome
+from decoupled_diloco.common.net.messages import (
+    DeltaRequest,
+    Hello,
+    LearnerHeartbeat,
+    Message,
+    SyncerHeartbeat,
+    Welcome,
+)
 from decoupled_diloco.common.net.sockets import Address, Context, Socket
 from transport import free_port
 from waiting import wait_for
@@ -155,7 +162,7 @@ def read(socket: Socket) -> list[list[bytes]]:
 HEARTBEAT = SyncerHeartbeat(run="run", term=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
 
 
-CALL = Call(run="run", term=1, round_id=1, t=1, fragment=3, version=1, attempt=1)
+REQUEST = DeltaRequest(run="run", term=1, round_id=1, t=1, fragment=3, version=1, attempt=1)
 
 
 ABOUT: dict[str, Any] = {"run": "run", "incarnation": 1, "term": 1}

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.net.messages import Call, Message
+from decoupled_diloco.common.net.messages import DeltaRequest, Message
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.syncer.rounds.types import Contribution
 from deployment import join_deployed
 from manual_syncer import ManualSyncer
-from session_mailbox import wait_for_call, wait_for_update
+from session_mailbox import wait_for_request, wait_for_update
 from torch import nn
 
 WIDTH = 1100
@@ -49,15 +49,15 @@ class Trainer:
                     parameter.add_(by)
         return self.session.step(tokens=tokens, loss=loss)
 
-    def hears(self, call: Call) -> None:
-        wait_for_call(self.session, call)
+    def hears(self, request: DeltaRequest) -> None:
+        wait_for_request(self.session, request)
 
     def gets(self, fragment: int, version: int) -> None:
         wait_for_update(self.session, fragment, version)
 
     def answer(self, syncer: ManualSyncer, by: float = 1.0) -> Contribution:
         """Open the next round and answer it with one step. The round is not merged yet."""
-        self.hears(syncer.call())
+        self.hears(syncer.request())
         self.step(by=by)
         return syncer.delta()
 

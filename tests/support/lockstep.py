@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from decoupled_diloco.learner.session import Session
 from manual_syncer import ManualSyncer
-from session_mailbox import wait_for_call, wait_for_final_model, wait_for_update
+from session_mailbox import wait_for_final_model, wait_for_request, wait_for_update
 
 STEPS = 6
 """Inner steps of the run: each even one answers a call, and each odd one adopts the merge of that answer."""
@@ -23,7 +23,7 @@ class Lockstep:
             syncer.finish()
             wait_for_final_model(session)
         elif self.steps % 2 == 0:
-            wait_for_call(session, syncer.call())
+            wait_for_request(session, syncer.request())
         else:
             fragment = syncer.delta().fragment
             syncer.merge()

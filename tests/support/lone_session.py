@@ -1,4 +1,4 @@
-"""A session of a test's own model without a network: what it adopts and is called for is laid on its mailbox."""
+"""A session of a test's own model without a network: what it adopts and is asked for is laid on its mailbox."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import torch
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.net.messages import Call
+from decoupled_diloco.common.net.messages import DeltaRequest
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout
@@ -38,10 +38,10 @@ class Lone:
         me = Identity(run="r", name="me", incarnation=1, layout=layout)
         self.session = Session(DetachedLink(me, self.mailbox), joined, local_model, optimizer)
 
-    def call(self, round_id: int) -> None:
-        """What it is called for from its next step on."""
-        self.mailbox.open_calls(
-            [Call(run="r", term=1, round_id=round_id, t=0, fragment=0, version=self.version, attempt=1)]
+    def request(self, round_id: int) -> None:
+        """Open a delta request, which the session sees from its next step on."""
+        self.mailbox.open_requests(
+            [DeltaRequest(run="r", term=1, round_id=round_id, t=0, fragment=0, version=self.version, attempt=1)]
         )
 
     def answers(self) -> Sequence[Capture]:

@@ -4,9 +4,9 @@ Every reply to a learner comes from the core. This driver replaces only the sync
 records the traffic, and can lose or forge messages. Nothing times out while the clock stands still, so a test goes
 through the same rounds on any machine:
 
-    call = syncer.call()      # advance the clock until the next round opens
-    wait_for_call(session, call)
-    session.step(tokens=1)    # answers the call
+    request = syncer.request()  # advance the clock until the next round opens
+    wait_for_request(session, request)
+    session.step(tokens=1)      # answers the request
     delta = syncer.delta()    # the round has closed
     syncer.merge()            # publish its update
 """
@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 
 from decoupled_diloco.common.config import RunSettings, SyncerConfig
 from decoupled_diloco.common.net.messages import (
-    Call,
+    DeltaRequest,
     Goodbye,
     LearnerHeartbeat,
     Message,
@@ -160,16 +160,16 @@ class ManualSyncer:
         return self.all_of(kind, **having)
 
     # --- what a test does --------------------------------------------------------------------------------------------
-    def call(self) -> Call:
-        """Advance the clock to the next call: that of the next round, or a new attempt of the open one."""
+    def request(self) -> DeltaRequest:
+        """Advance the clock to the next request: that of the next round, or a new attempt of the open one."""
         wait_for(lambda: self._reports, "a learner has reported")
         with self._lock:
             self._times_steps = True
             for report in list(self._reports.values()):
                 self._receive(report)
-            self._advance_until(lambda: bool(self._calls))
+            self._advance_until(lambda: bool(self._requests))
             self.say(self._core.heartbeat(self._now))  # announces the new global step
-            return self._calls.popleft()
+            return self._requests.popleft()
 
     def delta(self) -> Contribution:
         """Wait until the open round has closed, and return its only delta."""
@@ -223,11 +223,11 @@ class ManualSyncer:
     def _start(self, term: int) -> None:
         self._leader = Leader(self._config, term, next(_numbers), time.monotonic(), HEARTBEAT_SECONDS)
         self._stage: Seeding | SyncerCore = Seeding(self._leader, read_model)
-        self._calls: deque[Call] = deque()
+        self._requests: deque[DeltaRequest] = deque()
         self._merges: deque[actions.StartMerge] = deque()
         self._reports: dict[Who, LearnerHeartbeat] = {}
         self._times_steps = False
-        """The first round opens as soon as a step has been timed, so step times are withheld until `call`."""
+        """The first round opens as soon as a step has been timed, so step times are withheld until `request`."""
         if self._version_zero is not None:
             self._serve(*self._version_zero)
 
@@ -306,8 +306,8 @@ class ManualSyncer:
         while self._leader.actions:
             match self._leader.actions.popleft():
                 case actions.Send(message, plane):
-                    if isinstance(message, Call):
-                        self._calls.append(message)
+                    if isinstance(message, DeltaRequest):
+                        self._requests.append(message)
                     self.say(message, plane)
                 case actions.StartMerge() as merge:
                     self._merges.append(merge)

@@ -33,7 +33,7 @@ from logged import logged
 from manual_syncer import ManualSyncer, settings
 from mesh_models import SIZE, Model, OddModel, made_on_meta, sharded
 from safetensors.torch import load_file
-from session_mailbox import wait_for_call, wait_for_update
+from session_mailbox import wait_for_request, wait_for_update
 from silence import ORPHAN_SECONDS, quick_silence
 from syncer_run import syncer_run
 from torch import Tensor, nn
@@ -319,7 +319,7 @@ def another_epoch() -> list[bool]:
             session.step(1)
             if syncer:
                 syncer.restart(with_another_fragment(syncer.plan))
-                wait_for_call(session, syncer.call())
+                wait_for_request(session, syncer.request())
                 wait_for_update(session, 1, 0)
             session.step(1)
         gathered.load_state_dict(state_of(model))
@@ -384,7 +384,7 @@ def uneven_inputs(short: int) -> dict[str, Any]:
                         break
                     if step == 0 and epoch == 1:
                         gathered.load_state_dict(state_of(model))
-                    if step == 0 and rounds:  # a call, a merge and the final model arrive while a rank has no data
+                    if step == 0 and rounds:  # a request, a merge and the final model arrive while a rank has no data
                         rounds.before(session)
             found[f"epoch {epoch}"] = (
                 session.local_steps,

@@ -106,14 +106,14 @@ class RoundsDriver:
             for action in actions:
                 if isinstance(action, ClosedRound):
                     self.merges.append(action)
-                    self.rounds.merged(action.call.round_id, 0.01)
+                    self.rounds.merged(action.round.round_id, 0.01)
             done += actions
         self.actions += done
         return done
 
     def answer(self, worker: Worker, fragment: int) -> str:
-        call = self.rounds.open.calls[fragment]
-        return self.rounds.answer(worker.answer(call.round_id, call.attempt, fragment))
+        round_ = self.rounds.open.by_fragment[fragment]
+        return self.rounds.answer(worker.answer(round_.round_id, round_.attempt, fragment))
 
     def adopt_all(self) -> None:
         for worker in self.workers.values():
@@ -122,14 +122,14 @@ class RoundsDriver:
                     worker.adopt(p, version)
 
     def open_one(self) -> int:
-        """Tick until a call is open; its fragment."""
+        """Tick until a round is open; its fragment."""
         for _ in range(100):
-            if self.rounds.open.calls:
-                return next(iter(self.rounds.open.calls))
+            if self.rounds.open.by_fragment:
+                return next(iter(self.rounds.open.by_fragment))
             self.tick(1.0)
             for worker in self.workers.values():
                 self.step(worker)
-        raise AssertionError("no call was opened")
+        raise AssertionError("no round was opened")
 
 
 def driven(workers: int = 2, **changes: Any) -> RoundsDriver:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decoupled_diloco.common.net.messages import Call
+from decoupled_diloco.common.net.messages import DeltaRequest
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.mailbox import Boundary, Mailbox
 from waiting import wait_for
@@ -17,12 +17,14 @@ def pending(session: Session) -> Boundary:
     return mailbox_of(session).peek()
 
 
-def wait_for_call(session: Session, call: Call) -> None:
+def wait_for_request(session: Session, request: DeltaRequest) -> None:
     def is_heard() -> bool:
-        calls = pending(session).calls
-        return any((c.term, c.round_id, c.attempt) == (call.term, call.round_id, call.attempt) for c in calls)
+        requests = pending(session).requests
+        return any(
+            (c.term, c.round_id, c.attempt) == (request.term, request.round_id, request.attempt) for c in requests
+        )
 
-    wait_for(is_heard, f"{session.name} hears the call for round {call.round_id}")
+    wait_for(is_heard, f"{session.name} hears the request for round {request.round_id}")
 
 
 def wait_for_update(session: Session, fragment: int, version: int) -> None:

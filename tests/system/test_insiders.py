@@ -17,8 +17,8 @@ from decoupled_diloco.common.net.auth_keys import revoke
 from decoupled_diloco.common.net.channels import Channel, Endpoint
 from decoupled_diloco.common.net.frames import encode, split
 from decoupled_diloco.common.net.messages import (
-    Call,
     Delta,
+    DeltaRequest,
     Keyframe,
     LearnerHeartbeat,
     Plane,
@@ -96,11 +96,11 @@ def test_an_insider_that_repeats_what_the_syncer_said_is_not_delivered(run: Keye
         mallory.listen()
         while (message := bulk.receive()) is not None:
             kept.append(message)
-        return {type(m) for m in (*kept, *mallory.heard)} >= {SyncerHeartbeat, Call, Update}
+        return {type(m) for m in (*kept, *mallory.heard)} >= {SyncerHeartbeat, DeltaRequest, Update}
 
-    wait_for(heard_all, "heartbeats, calls and fragments are kept")
+    wait_for(heard_all, "heartbeats, requests and fragments are kept")
     bulk.close()
-    old = [m for m in (*kept, *mallory.heard) if isinstance(m, SyncerHeartbeat | Call | Update | Keyframe)]
+    old = [m for m in (*kept, *mallory.heard) if isinstance(m, SyncerHeartbeat | DeltaRequest | Update | Keyframe)]
     for message in old:
         mallory.send(message)
         mallory.send(replace(message, sequence=message.sequence + 10**6))
@@ -117,16 +117,16 @@ def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, m
         ("last_step_age_seconds", "inner_seconds", "session_seconds", "since_first_step_seconds"), 0.0
     )
 
-    def newest() -> Call | None:
+    def newest() -> DeltaRequest | None:
         mallory.down.socket.poll(100)
         mallory.listen()
-        calls = [
+        requests = [
             c
             for m in mallory.heard
             for c in (m.calls if isinstance(m, SyncerHeartbeat) else (m,))
-            if isinstance(c, Call)
+            if isinstance(c, DeltaRequest)
         ]
-        return max(calls, key=lambda c: (c.round_id, c.attempt), default=None)
+        return max(requests, key=lambda c: (c.round_id, c.attempt), default=None)
 
     def tell() -> None:
         heartbeat = LearnerHeartbeat(**who, term=1, local_steps=4, tokens=512, step_seconds=0.05, **spent)
@@ -135,22 +135,22 @@ def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, m
     sent: list[list[bytes]] = []
 
     def merged() -> bool:
-        call = newest()
-        if call is not None and int4_bytes(call.fragment):
+        request = newest()
+        if request is not None and int4_bytes(request.fragment):
             tell()
-            part = split(bytes(int4_bytes(call.fragment)))[0]  # no step at all: every scale is zero
+            part = split(bytes(int4_bytes(request.fragment)))[0]  # no step at all: every scale is zero
             answer = Delta(
                 **who,
-                term=call.term,
-                round_id=call.round_id,
-                attempt=call.attempt,
-                base_version=call.version,
+                term=request.term,
+                round_id=request.round_id,
+                attempt=request.attempt,
+                base_version=request.version,
                 tokens_from=0,
                 tokens_to=512,
                 steps_from=0,
                 steps_to=4,
                 codec="int4",
-                fragment=call.fragment,
+                fragment=request.fragment,
                 **part,
             )
             sent.append([bytes(frame) for frame in encode(answer)])

@@ -118,7 +118,7 @@ def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: ManualS
     (hello, *_) = run.all_of(Hello)
     assert hello.data_hash == load_corpus(book, TASK.sequence_length).sha256
     assert run.plan.layout.fingerprint == layout_of(Transformer(TASK, seed=0)).fingerprint
-    run.call()
+    run.request()
     delta = run.delta()
     assert delta.tokens_to - delta.tokens_from == (delta.steps_to - delta.steps_from) * batch_tokens(TASK)
     assert delta.norm > 0
@@ -133,7 +133,7 @@ def test_a_stopped_learner_says_goodbye_and_saves_the_final_model_after_a_restar
 ) -> None:
     process = started("learner", run.address, "--data", str(book), "--threads", "1")
     wait_for(lambda: any(heartbeat.local_steps > 3 for heartbeat in run.all_of(LearnerHeartbeat)), "inner steps", 60)
-    run.call()
+    run.request()
     run.merge()
     process.send_signal(signal.SIGTERM)
     assert ended(process) == 143

@@ -60,7 +60,7 @@ def is_lost(run: SyncerRun, name: str) -> bool:
 
 
 def cut_off_at_the_end(run: SyncerRun, router: Router, until: Callable[[], object]) -> Session:
-    """The link fails when the syncer begins its last rounds, before the learner hears their calls."""
+    """The link fails when the syncer begins its last rounds, before the learner hears their requests."""
     tick = Rounds.tick
 
     def restore() -> None:

@@ -14,7 +14,7 @@ from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
 from facts import raises_with
 from manual_syncer import ManualSyncer, settings
-from session_mailbox import wait_for_call
+from session_mailbox import wait_for_request
 from torch import nn
 from transport import running_broker
 from waiting import wait_for
@@ -49,7 +49,7 @@ def test_an_observer_sees_the_public_model_move_and_end_and_says_nothing(address
         assert seen.load() == (0, 0)
         assert (weight == 5).all()
         session = join(trained, None, address=address, run="seen")
-        wait_for_call(session, syncer.call())
+        wait_for_request(session, syncer.request())
         trained.get_parameter("0.weight").data += 1
         session.step(tokens=1)
         new = syncer.merge()

@@ -35,7 +35,7 @@ from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.data.plan import LIMIT_REASONS, Finding, JobShare, JobState, RowLimit, SharedJob
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.hardware import ALL_CORES, Hardware
-from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, pack, split
+from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_learners, most_requests, pack, split
 from decoupled_diloco.common.net.messages import (
     FETCH_WINDOW,
     FRAGMENT_KINDS,
@@ -45,9 +45,9 @@ from decoupled_diloco.common.net.messages import (
     NAMED_KINDS,
     PROBE_BYTES,
     PROTOCOL,
-    Call,
     Chunked,
     Delta,
+    DeltaRequest,
     Fetch,
     Hello,
     LearnerHeartbeat,
@@ -546,19 +546,19 @@ def test_a_whole_chunk_with_the_most_shares_of_decay_can_be_sent() -> None:
     assert decode(encode(message)) == message
 
 
-def test_a_call_inside_a_heartbeat_is_checked_like_any_other() -> None:
-    call = Call(run="run", term=1, round_id=1, t=1, fragment=1, version=1, attempt=1)
+def test_a_request_inside_a_heartbeat_is_checked_like_any_other() -> None:
+    request = DeltaRequest(run="run", term=1, round_id=1, t=1, fragment=1, version=1, attempt=1)
     heartbeat = SyncerHeartbeat(
-        run="run", term=1, state="running", t=1, steps=9, step_seconds=0.1, syncer=1, calls=(call,)
+        run="run", term=1, state="running", t=1, steps=9, step_seconds=0.1, syncer=1, calls=(request,)
     )
     rows = header_of(heartbeat)
     for changed in ({"attempt": 0}, {"deferred": ["A:*"]}, {"contributors": [["a", 0]]}):
         with pytest.raises(Malformed):
             decode([heartbeat.topic(), msgpack.packb(rows | {"calls": [rows["calls"][0] | changed]})])
-    not_calls: list[Any] = [[1], [None], [[]], {}, "calls"]
-    for calls in not_calls:
+    not_requests: list[Any] = [[1], [None], [[]], {}, "calls"]
+    for requests in not_requests:
         with pytest.raises(Malformed):
-            decode([heartbeat.topic(), msgpack.packb(rows | {"calls": calls})])
+            decode([heartbeat.topic(), msgpack.packb(rows | {"calls": requests})])
 
 
 def test_the_protocol_has_at_most_17_kinds_of_messages() -> None:
@@ -607,9 +607,9 @@ def test_a_chunk_of_another_size_does_not_enter_an_assembly() -> None:
         Assembly(7).add(delta())
 
 
-@pytest.mark.parametrize(("fragments", "calls"), [(24, 2), (24, 24), (2000, 1000), (MAX_FRAGMENTS, 2)])
-def test_the_largest_heartbeat_and_update_of_the_most_learners_and_calls_can_be_sent(
-    fragments: int, calls: int
+@pytest.mark.parametrize(("fragments", "requests"), [(24, 2), (24, 24), (2000, 1000), (MAX_FRAGMENTS, 2)])
+def test_the_largest_heartbeat_and_update_of_the_most_learners_and_requests_can_be_sent(
+    fragments: int, requests: int
 ) -> None:
     def named(learners: int) -> list[tuple[str, int]]:
         return [(f"{number:040}", MAX_COUNT) for number in range(learners)]
@@ -618,11 +618,11 @@ def test_the_largest_heartbeat_and_update_of_the_most_learners_and_calls_can_be_
         decode(encode(message))
         return sum(len(frame) for frame in encode(message))
 
-    learners = most_learners(fragments, calls)
-    assert most_calls(fragments, learners) >= calls
+    learners = most_learners(fragments, requests)
+    assert most_requests(fragments, learners) >= requests
     names = named(learners)
     far: dict[str, Any] = dict.fromkeys(("term", "round_id", "t", "version"), MAX_COUNT) | {"run": "r" * 40}
-    asked = Call(
+    asked = DeltaRequest(
         **far,
         fragment=MAX_FRAGMENTS,
         attempt=MAX_COUNT,
@@ -640,7 +640,7 @@ def test_the_largest_heartbeat_and_update_of_the_most_learners_and_calls_can_be_
         steps=MAX_COUNT,
         step_seconds=1e12,
         versions=(MAX_COUNT,) * fragments,
-        calls=(asked,) * calls,
+        calls=(asked,) * requests,
         settings=RunSettings().to_map(),
         task=TaskSettings().to_map(),
         fingerprint="f" * 64,

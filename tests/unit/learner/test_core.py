@@ -13,7 +13,7 @@ from decoupled_diloco.common.config import LearnerConfig, RunSettings
 from decoupled_diloco.common.errors import Orphaned, PeerLost, Refused
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import (
-    Call,
+    DeltaRequest,
     Fetch,
     Goodbye,
     Hello,
@@ -303,7 +303,7 @@ def test_a_learner_keeps_its_copy_if_a_syncer_starts_on_empty_or_outdated_storag
 
 def test_a_learner_takes_nothing_from_an_ignored_syncer_of_the_same_term(joined: Talk) -> None:
     joined.hear(heartbeat(versions=(), syncer=2), 101.0)
-    joined.hear(Call(run="r", term=1, round_id=5, t=5, fragment=0, version=5, attempt=1), 102.0)
+    joined.hear(DeltaRequest(run="r", term=1, round_id=5, t=5, fragment=0, version=5, attempt=1), 102.0)
     [part] = split(bytes(CODECS["int4"].most_bytes(len(VECTOR))))
     joined.hear(
         Update(
@@ -315,7 +315,7 @@ def test_a_learner_takes_nothing_from_an_ignored_syncer_of_the_same_term(joined:
     joined.keyframe(5, 102.3)
     pending = joined.mailbox.boundary()
     assert [public.version for public in joined.mailbox.public] == [4]
-    assert (pending.arrivals, pending.calls) == ((), ())
+    assert (pending.arrivals, pending.requests) == ((), ())
     assert Fetch not in sent
 
 

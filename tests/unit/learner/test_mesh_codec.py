@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.net.messages import Call
+from decoupled_diloco.common.net.messages import DeltaRequest
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import FULL_DIGEST_EVERY
 from decoupled_diloco.common.tensors.flat_vectors import bytes_of, cast_through, decayed, views
@@ -28,7 +28,7 @@ from decoupled_diloco.learner.state.mailbox import Capture, PublicFragment
 from torch import Tensor
 
 RANKS = 8
-CALL = Call(run="r", term=1, round_id=0, t=0, fragment=0, version=0, attempt=1, contributors=())
+REQUEST = DeltaRequest(run="r", term=1, round_id=0, t=0, fragment=0, version=0, attempt=1, contributors=())
 ODD = {"a": (37, 50), "b": (3,), "c": (5, 300), "unsharded": (200,), "d": (64, 256)}
 TRANSFORMER = {"embedding": (1001, 576), "norm": (576,), "up": (1536, 576), "down": (576, 1536)}
 
@@ -100,7 +100,7 @@ class Mesh:
     def encode(self, codec: str, public: Tensor, theta: Tensor, decay_shares: tuple[float, ...] = ()) -> Tensor:
         def capture(rank: int) -> Capture:
             parts = [read_shard(self.fragment, self.shards[rank], vector) for vector in (public, theta)]
-            return Capture(CALL, 0, parts[0], parts[1], Counts(0, 0), Counts(1, 1), (), () if rank else decay_shares)
+            return Capture(REQUEST, 0, parts[0], parts[1], Counts(0, 0), Counts(1, 1), (), () if rank else decay_shares)
 
         for rank, keeper in enumerate(self.keepers, 1):
             keeper.mailbox.put_capture(capture(rank))
@@ -193,6 +193,6 @@ def test_a_replica_does_not_keep_its_captures(layout: str) -> None:
     with mesh_of(ODD, layout) as mesh:
         theta = mesh.random_vector()
         reference = weakref.ref(theta)
-        mesh.keepers[-1].mailbox.put_capture(Capture(CALL, 0, theta, theta, Counts(0, 0), Counts(1, 1), ()))
+        mesh.keepers[-1].mailbox.put_capture(Capture(REQUEST, 0, theta, theta, Counts(0, 0), Counts(1, 1), ()))
         del theta
         assert reference() is None

@@ -123,7 +123,7 @@ def test_an_update_of_which_nothing_came_is_noticed_by_the_heartbeat_and_fetched
     assert follower.take_update(update, 12.0) is not None
 
 
-def test_a_call_tells_of_a_gap_as_well() -> None:
+def test_a_request_tells_of_a_gap_as_well() -> None:
     plan = plan_of(300)
     follower = joined(Source(plan), plan)
     follower.note_version(0, 6, 10.0)

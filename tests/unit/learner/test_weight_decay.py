@@ -34,7 +34,7 @@ def train(lone: Lone, optimizers: Sequence[Optimizer], steps: int = 1) -> None:
 
 def capture(lone: Lone, step: Callable[[], object]) -> Capture:
     """Take a step, and return the capture that follows it."""
-    lone.call(lone.session.local_steps)
+    lone.request(lone.session.local_steps)
     step()
     (answer,) = lone.answers()
     return answer
@@ -185,7 +185,7 @@ def test_a_last_delta_has_shares() -> None:
     lone.session.close()
     work = lone.mailbox.unmerged
     assert work is not None
-    assert_true_shares(lone, work.read_model(work.calls[0]))
+    assert_true_shares(lone, work.read_model(work.requests[0]))
 
 
 class OnlyDecay(Optimizer):

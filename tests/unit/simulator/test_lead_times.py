@@ -43,7 +43,8 @@ def last_cycles(run: VirtualRun, cycles: int = 3) -> list[ClosedRound]:
 
     run.store.merge = record  # type: ignore[method-assign, assignment]
     run.run()
-    return sorted((each for each in rounds if not each.call.drains), key=lambda each: each.call.round_id)[-cycles * H :]
+    regular = [closed for closed in rounds if not closed.round.drains]
+    return sorted(regular, key=lambda closed: closed.round.round_id)[-cycles * H :]
 
 
 def merged_steps(rounds: list[ClosedRound]) -> dict[int, float]:
@@ -55,7 +56,7 @@ def merged_steps(rounds: list[ClosedRound]) -> dict[int, float]:
 
 
 def cycle_seconds(rounds: list[ClosedRound]) -> float:
-    return H * (rounds[-1].call.begins_at - rounds[0].call.begins_at) / (len(rounds) - 1)
+    return H * (rounds[-1].round.begins_at - rounds[0].round.begins_at) / (len(rounds) - 1)
 
 
 @pytest.mark.parametrize(
@@ -95,7 +96,7 @@ def test_a_hopeless_uplink_with_half_of_the_compute_does_not_slow_the_run() -> N
     assert cycle_seconds(rounds) == pytest.approx(H * 0.2, rel=0.1)
 
 
-def test_the_published_schedule_calls_no_learner_early() -> None:
+def test_the_published_schedule_asks_no_learner_early() -> None:
     assert merged_steps(last_cycles(cluster("3:rtt_ms=150", 0.03, **preset("paper", 3))))[3] == 0
 
 
@@ -113,7 +114,7 @@ def test_a_thin_uplink_sends_a_rotating_subset_and_is_advised(tmp_path: Path) ->
     with logged(tmp_path) as events:
         rounds = last_cycles(run, cycles=6)
         (warning,) = events("work_lost")
-    sent = [closed.call.fragment for closed in rounds if len(closed.answers) == 3]
+    sent = [closed.round.fragment for closed in rounds if len(closed.answers) == 3]
     assert len(sent) / len(rounds) == pytest.approx(0.32, abs=0.04)
     assert set(sent) == set(range(H))
     assert merged_steps(rounds)[1] >= 22
@@ -126,7 +127,7 @@ def test_a_thin_uplink_sends_a_rotating_subset_and_is_advised(tmp_path: Path) ->
 
 def test_rounds_go_on_if_every_uplink_is_thin() -> None:
     rounds = last_cycles(cluster("1:up_mbit=5 2:up_mbit=6 3:up_mbit=7", steps=4 * H), cycles=2)
-    assert {closed.call.fragment for closed in rounds} == set(range(H))
+    assert {closed.round.fragment for closed in rounds} == set(range(H))
     assert all(steps >= 10 for steps in merged_steps(rounds).values())
     assert len(merged_steps(rounds)) == 3
 
@@ -180,7 +181,7 @@ def test_impossible_timings_do_not_change_the_pace_of_the_others(
     monkeypatch.setattr(VirtualNetwork, "to_syncer", forge)
     rounds = last_cycles(cluster("", steps=5 * H), cycles=2)
     assert merged_steps(rounds)[1] >= 21
-    gaps = [later.call.begins_at - earlier.call.begins_at for earlier, later in pairwise(rounds)]
+    gaps = [later.round.begins_at - earlier.round.begins_at for earlier, later in pairwise(rounds)]
     assert gaps == pytest.approx([0.2] * len(gaps), rel=0.1)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
-from decoupled_diloco.common.net.messages import Call, Delta, Fetch, Keyframe, LearnerHeartbeat, Message, Update
+from decoupled_diloco.common.net.messages import Delta, DeltaRequest, Fetch, Keyframe, LearnerHeartbeat, Message, Update
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import model_hash
 from decoupled_diloco.learner.net.link import SessionLink
@@ -104,7 +104,7 @@ def test_payloads_take_their_length_on_the_line_one_after_the_other_and_then_the
 
 def test_control_messages_take_only_the_latency_while_payloads_wait(traffic: Traffic) -> None:
     counted(learner(), latency_seconds=0.3, answer_seconds=2.5)
-    for kind in (LearnerHeartbeat, Call):
+    for kind in (LearnerHeartbeat, DeltaRequest):
         found = times(traffic.arrived, kind)
         assert len(found) >= 12
         assert found == pytest.approx([at + 0.3 for at in times(traffic.sent, kind)][: len(found)])

@@ -37,7 +37,7 @@ def test_a_last_delta_is_dropped_if_an_answer_covers_its_work(*, during_merge: b
     assert h.rounds.answer(leaver.answer(p, LAST_DELTA, p)) == ""
     (closed,) = of(actions + h.rounds.tick(h.now), ClosedRound)
     assert [a.is_last for a in closed.answers] == [False]
-    h.rounds.merged(closed.call.round_id, 0.01)
+    h.rounds.merged(closed.round.round_id, 0.01)
     assert not h.rounds.open.last_deltas
 
 
@@ -48,7 +48,7 @@ def test_a_last_delta_cannot_fail_a_merge_twice() -> None:
     h.answer(h.workers["w0"], p)
     (closed,) = of(h.rounds.tick(h.now), ClosedRound)
     assert len(closed.answers) == 2
-    h.rounds.failed(closed.call.round_id, h.now)
+    h.rounds.failed(closed.round.round_id, h.now)
     assert not h.rounds.open.last_deltas
 
 
@@ -91,11 +91,11 @@ def test_a_stop_merges_the_last_deltas_and_uses_up_no_steps(stays: int) -> None:
     h.rounds.stop()
     for _ in range(P):
         h.tick()
-        for p in list(h.rounds.open.calls):
+        for p in list(h.rounds.open.by_fragment):
             h.answer(workers[2], p)
     h.tick()
     total = h.rounds.accounts.ledger.total()
-    assert (total.merged, h.rounds.accounts.versions, h.rounds.open.calls) == (total.reported, [1] * P, {})
+    assert (total.merged, h.rounds.accounts.versions, h.rounds.open.by_fragment) == (total.reported, [1] * P, {})
     assert h.rounds.clock.t == step
 
 

@@ -28,7 +28,7 @@ class Observed:
             for name, worker in driver.workers.items():
                 if name == "w0" or "steps" in w1:
                     driver.step(worker)
-                for fragment in list(rounds.open.calls) if name == "w0" or "answers" in w1 else ():
+                for fragment in list(rounds.open.by_fragment) if name == "w0" or "answers" in w1 else ():
                     driver.answer(worker, fragment)
             self._update(is_outage=is_outage)
 

@@ -129,12 +129,12 @@ def test_no_report_that_the_wire_takes_stops_the_round_machine(
         rounds.heartbeat(heartbeat("a", local_steps=steps, tokens=tokens, **metrics), now)
         rounds.tick(now)
         assert rounds.next_deadline(now) <= now + 1.0
-        for call in rounds.open.calls.values():
+        for round_ in rounds.open.by_fragment.values():
             whole = Contribution(
                 who=("a", 1),
-                fragment=call.fragment,
-                round_id=call.round_id,
-                attempt=call.attempt,
+                fragment=round_.fragment,
+                round_id=round_.round_id,
+                attempt=round_.attempt,
                 base_version=0,
                 tokens_from=0,
                 tokens_to=tokens,

@@ -40,7 +40,7 @@ def test_a_loss_is_dated_by_the_global_step_at_which_it_was_reported() -> None:
     staying = driver.workers["w0"]
     for _ in range(10):
         driver.tick(1.0)
-        for fragment in list(driver.rounds.open.calls):
+        for fragment in list(driver.rounds.open.by_fragment):
             driver.answer(staying, fragment)
         driver.adopt_all()
         driver.step(staying)

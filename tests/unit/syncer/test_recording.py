@@ -42,7 +42,7 @@ def test_a_tape_reproduces_the_step_of_an_early_end(tmp_path: Path) -> None:
         driver.step(worker, 8)
         driver.rounds.end_early("stopped", driver.now)
         driver.tick()
-        assert {call.t for call in driver.rounds.open.calls.values() if call.drains} == {10}
+        assert {round_.t for round_ in driver.rounds.open.by_fragment.values() if round_.drains} == {10}
 
 
 def test_a_tick_that_ends_the_run_without_a_decision_is_recorded(tmp_path: Path) -> None:

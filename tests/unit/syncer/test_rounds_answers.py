@@ -8,7 +8,7 @@ import pytest
 from decoupled_diloco.common.config import MAX_LAG
 from decoupled_diloco.common.run.stored import encode
 from decoupled_diloco.syncer.rounds.membership import RESET_AFTER
-from decoupled_diloco.syncer.rounds.types import ClosedRound, Lost, OpenCall
+from decoupled_diloco.syncer.rounds.types import ClosedRound, Lost, OpenRound
 from rounds_driver import driven, of
 
 
@@ -16,13 +16,13 @@ def test_each_reason_of_refusal_is_given_and_changes_nothing() -> None:
     h = driven(2)
     w0 = h.workers["w0"]
     p = h.open_one()
-    call = h.rounds.open.calls[p]
-    good = w0.answer(call.round_id, call.attempt, p)
+    round_ = h.rounds.open.by_fragment[p]
+    good = w0.answer(round_.round_id, round_.attempt, p)
     before = encode(h.rounds.to_record())
     assert h.rounds.open.refusal(replace(good, who=("w0", 999))) == "stranger"
-    assert h.rounds.open.refusal(replace(good, round_id=call.round_id + 1)) == "late"
+    assert h.rounds.open.refusal(replace(good, round_id=round_.round_id + 1)) == "late"
     assert h.rounds.open.refusal(replace(good, attempt=2)) == "attempt"
-    assert h.rounds.open.refusal(replace(good, base_version=call.version + 1)) == "stale"
+    assert h.rounds.open.refusal(replace(good, base_version=round_.version + 1)) == "stale"
     assert h.rounds.open.refusal(replace(good, tokens_to=good.tokens_from)) == "empty"
     assert h.rounds.open.refusal(replace(good, steps_to=good.steps_from)) == "empty"
     assert encode(h.rounds.to_record()) == before
@@ -32,10 +32,10 @@ def test_each_reason_of_refusal_is_given_and_changes_nothing() -> None:
     h.tick()
     assert h.rounds.answer(good) == "late"
 
-    def next_call_of_p() -> OpenCall:
+    def next_round_of_p() -> OpenRound:
         while (fragment := h.open_one()) != p:
             merge(fragment)
-        return h.rounds.open.calls[p]
+        return h.rounds.open.by_fragment[p]
 
     def merge(fragment: int) -> None:
         for worker in h.workers.values():
@@ -45,11 +45,11 @@ def test_each_reason_of_refusal_is_given_and_changes_nothing() -> None:
         h.adopt_all()
 
     h.adopt_all()
-    again = next_call_of_p()
+    again = next_round_of_p()
     assert h.rounds.open.refusal(replace(good, round_id=again.round_id, base_version=again.version)) == "overlap"
     for _ in range(MAX_LAG):
         merge(p)
-        again = next_call_of_p()
+        again = next_round_of_p()
     h.step(w0)
     new_work = w0.answer(again.round_id, 1, p)
     assert h.rounds.open.refusal(replace(new_work, base_version=again.version - MAX_LAG)) == ""
@@ -101,8 +101,8 @@ def test_what_a_learner_did_since_its_last_report_counts() -> None:
 def test_a_learner_that_lies_about_its_tokens_is_left_out_and_named() -> None:
     h = driven(2, grace_seconds=0.5)
     p = h.open_one()
-    call = h.rounds.open.calls[p]
-    liar = replace(h.workers["w0"].answer(call.round_id, call.attempt, p), tokens_to=10**12)
+    round_ = h.rounds.open.by_fragment[p]
+    liar = replace(h.workers["w0"].answer(round_.round_id, round_.attempt, p), tokens_to=10**12)
     assert h.rounds.answer(liar) == ""
     h.answer(h.workers["w1"], p)
     h.tick()
@@ -114,8 +114,8 @@ def test_a_learner_that_lies_about_its_tokens_is_left_out_and_named() -> None:
 def test_an_answer_in_somebodys_name_that_cannot_count_gives_way_to_the_genuine_one() -> None:
     h = driven(1)
     p = h.open_one()
-    call, worker = h.rounds.open.calls[p], h.workers["w0"]
-    genuine = worker.answer(call.round_id, call.attempt, p)
+    round_, worker = h.rounds.open.by_fragment[p], h.workers["w0"]
+    genuine = worker.answer(round_.round_id, round_.attempt, p)
     assert h.rounds.answer(replace(genuine, tokens_to=10**12, outer_gradient="forged")) == ""
     assert not of(h.tick(), ClosedRound)
     assert h.rounds.answer(genuine) == ""
@@ -146,12 +146,12 @@ def test_a_dead_learner_s_complete_answer_is_used_once_and_the_others_are_still_
 def test_a_learner_at_a_stand_is_not_waited_for() -> None:
     h = driven(2, grace_seconds=1000.0)
     h.hear(h.workers["w1"], age=100.0)
-    p = h.open_one() if h.rounds.open.calls else None
+    p = h.open_one() if h.rounds.open.by_fragment else None
     while p is None:
         h.tick(0.5)
         h.step(h.workers["w0"])
         h.hear(h.workers["w1"], age=100.0)
-        p = next(iter(h.rounds.open.calls), None)
+        p = next(iter(h.rounds.open.by_fragment), None)
     h.hear(h.workers["w1"], age=100.0)
     h.answer(h.workers["w0"], p)
     assert len(of(h.tick(), ClosedRound)) == 1
@@ -169,5 +169,5 @@ def test_a_storage_outage_is_relative_to_the_usual_latency(usual: float, last: f
         assert h.answer(h.workers["w0"], p) == ""
         h.now += 0.001
         (closed,) = of(h.rounds.tick(h.now), ClosedRound)
-        h.rounds.merged(closed.call.round_id, 0.01, seconds)
-    assert h.rounds.open.calls[h.open_one()].follows_outage == is_outage
+        h.rounds.merged(closed.round.round_id, 0.01, seconds)
+    assert h.rounds.open.by_fragment[h.open_one()].follows_outage == is_outage

@@ -47,7 +47,7 @@ class AnyOrder(RuleBasedStateMachine):
         for _ in range(turns):
             for worker in list(self.h.workers.values()):
                 self.h.step(worker)
-                for p in list(self.h.rounds.open.calls):
+                for p in list(self.h.rounds.open.by_fragment):
                     self.h.answer(worker, p)
             self._carry_out(0.5)
             if adopts:
@@ -66,8 +66,8 @@ class AnyOrder(RuleBasedStateMachine):
         assert whos == sorted(whos)
         assert len({w[0] for w in whos}) >= self.h.rounds.settings.quorum
         for a in merge.answers:
-            assert a.round_id == merge.call.round_id
-            assert a.attempt == merge.call.attempt
+            assert a.round_id == merge.round.round_id
+            assert a.attempt == merge.round.attempt
             spans = self.merged.setdefault((a.who, a.fragment), [])
             assert all(a.tokens_from >= end or a.tokens_to <= begin for begin, end in spans), "merged twice"
             spans.append((a.tokens_from, a.tokens_to))
@@ -96,9 +96,9 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(pick=st.integers(0, 3))
     def everybody_answers_and_one_is_recorded(self, pick: int) -> None:
         for worker in self.h.workers.values():
-            for p in list(self.h.rounds.open.calls):
-                call = self.h.rounds.open.calls[p]
-                answer = worker.answer(call.round_id, call.attempt, p)
+            for p in list(self.h.rounds.open.by_fragment):
+                round_ = self.h.rounds.open.by_fragment[p]
+                answer = worker.answer(round_.round_id, round_.attempt, p)
                 self.h.rounds.answer(answer)
                 if len(self.recorded) < 50 and worker is self._worker(pick):
                     self.recorded.append(answer)
@@ -112,14 +112,14 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(pick=st.integers(0, 49), shift=st.integers(-20, 20))
     def forge_the_newest_round_with_an_old_interval(self, pick: int, shift: int) -> None:
         old = self.recorded[pick % len(self.recorded)]
-        call = self.h.rounds.open.calls.get(old.fragment)
-        if call is not None:
+        round_ = self.h.rounds.open.by_fragment.get(old.fragment)
+        if round_ is not None:
             begin = max(0, old.tokens_from + shift)
             forged = replace(
                 old,
-                round_id=call.round_id,
-                attempt=call.attempt,
-                base_version=call.version,
+                round_id=round_.round_id,
+                attempt=round_.attempt,
+                base_version=round_.version,
                 tokens_from=begin,
                 tokens_to=max(begin, old.tokens_to + shift),
             )
@@ -163,12 +163,12 @@ class AnyOrder(RuleBasedStateMachine):
         return self.h.workers[names[pick % len(names)]] if names else None
 
     @invariant()
-    def calls_are_few_and_versions_never_go_back(self) -> None:
+    def open_rounds_are_few_and_versions_never_go_back(self) -> None:
         if not hasattr(self, "h"):
             return
         rounds = self.h.rounds
-        assert all(call.fragment == p for p, call in rounds.open.calls.items())
-        regular = [c for c in rounds.open.calls.values() if not c.drains]
+        assert all(round_.fragment == p for p, round_ in rounds.open.by_fragment.items())
+        regular = [c for c in rounds.open.by_fragment.values() if not c.drains]
         assert rounds.settings.max_lead or len(regular) <= rounds.open.tau
         assert all(new >= old for new, old in zip(rounds.accounts.versions, self.highest, strict=True))
         self.highest = list(rounds.accounts.versions)

@@ -13,13 +13,13 @@ from records import reread
 from rounds_driver import SIZES, P, RoundsDriver, driven, of
 
 
-def test_the_end_calls_every_fragment_once_more_and_gives_up_what_nobody_answers() -> None:
+def test_the_end_requests_every_fragment_once_more_and_gives_up_what_nobody_answers() -> None:
     h = driven(1, steps=1)
     worker = h.workers["w0"]
     for _ in range(60):
         h.tick(1.0)
         h.step(worker)
-        for p in list(h.rounds.open.calls):
+        for p in list(h.rounds.open.by_fragment):
             if p != 2:
                 h.answer(worker, p)
         h.tick()
@@ -27,14 +27,14 @@ def test_the_end_calls_every_fragment_once_more_and_gives_up_what_nobody_answers
         if h.rounds.ending.state == "drained":
             break
     assert h.rounds.ending.state == "drained"
-    assert [u.call.fragment for u in of(h.actions, Abandoned)] == [2]
+    assert [u.round.fragment for u in of(h.actions, Abandoned)] == [2]
     assert len(of(h.actions, Drained)) == 1
     assert all(v >= 1 for p, v in enumerate(h.rounds.accounts.versions) if p != 2)
     assert h.rounds.clock.t == 1
 
 
-def draining_with_one_call_left_open() -> RoundsDriver:
-    """Two learners and a quorum of two; global step T is reached while the second call still waits for answers."""
+def draining_with_one_round_left_open() -> RoundsDriver:
+    """Two learners and a quorum of two; global step T is reached while the second round still waits for answers."""
     h = driven(2, quorum=2, steps=4)
     for worker in h.workers.values():
         assert h.answer(worker, h.open_one()) == ""
@@ -44,44 +44,44 @@ def draining_with_one_call_left_open() -> RoundsDriver:
         h.tick(0.5)
         for worker in h.workers.values():
             h.step(worker)
-    assert not h.rounds.open.calls[left].drains
+    assert not h.rounds.open.by_fragment[left].drains
     return h
 
 
 @pytest.mark.parametrize("dead", [["w1"], ["w0", "w1"]], ids=["one of two dies", "both die"])
-def test_the_end_also_gives_up_a_call_that_was_open_before_it_and_finds_no_quorum_any_more(dead: list[str]) -> None:
-    h = draining_with_one_call_left_open()
+def test_the_end_also_gives_up_a_round_that_was_open_before_it_and_finds_no_quorum_any_more(dead: list[str]) -> None:
+    h = draining_with_one_round_left_open()
     for name in dead:
         del h.workers[name]
     for _ in range(60):
         h.tick(1.0)
         for worker in h.workers.values():
             h.step(worker)
-            for p in list(h.rounds.open.calls):
+            for p in list(h.rounds.open.by_fragment):
                 h.answer(worker, p)
     assert h.rounds.ending.state == "drained"
-    assert sorted(u.call.fragment for u in of(h.actions, Abandoned)) == list(range(P))
-    assert not h.rounds.open.calls
+    assert sorted(u.round.fragment for u in of(h.actions, Abandoned)) == list(range(P))
+    assert not h.rounds.open.by_fragment
 
 
 @pytest.mark.parametrize("answering", [True, False])
 def test_the_end_asks_for_no_more_fragments_at_once_than_a_heartbeat_can_name(
     answering: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(open_rounds, "most_calls", lambda _fragments, _learners: 1)
+    monkeypatch.setattr(open_rounds, "most_requests", lambda _fragments, _learners: 1)
     monkeypatch.setattr(ending, "DRAIN_SECONDS", 2.5)
     monkeypatch.setattr(ending, "DRAIN_ATTEMPTS", 0)
     h = driven(1, steps=1, overlap=1)
     for _ in range(40):
         h.tick(1.0)
         h.step(h.workers["w0"])
-        for p in list(h.rounds.open.calls) if answering or h.rounds.is_running else []:
+        for p in list(h.rounds.open.by_fragment) if answering or h.rounds.is_running else []:
             h.answer(h.workers["w0"], p)
-        assert len(h.rounds.open.calls) <= 1
+        assert len(h.rounds.open.by_fragment) <= 1
         h.tick()
         h.adopt_all()
     assert h.rounds.ending.state == "drained"
-    assert sorted(u.call.fragment for u in of(h.actions, Abandoned)) == ([] if answering else list(range(P)))
+    assert sorted(u.round.fragment for u in of(h.actions, Abandoned)) == ([] if answering else list(range(P)))
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_the_last_rounds_wait_until_a_learner_has_been_silent_for_30_seconds(
         h.step(near)
         if back_for >= 0:
             h.step(far)
-        for p in list(h.rounds.open.calls):
+        for p in list(h.rounds.open.by_fragment):
             h.answer(near, p)
             if back_for >= 2:  # its upload takes time
                 h.answer(far, p)
@@ -132,7 +132,7 @@ def test_a_finished_run_that_is_extended_trains_all_added_steps() -> None:
         worker = h.workers["w0"]
         while h.rounds.ending.state != "drained":
             h.step(worker)
-            for p in list(h.rounds.open.calls):
+            for p in list(h.rounds.open.by_fragment):
                 h.answer(worker, p)
             h.tick(1.0)
             h.adopt_all()
@@ -179,7 +179,7 @@ def test_a_syncer_that_stops_opens_no_new_round() -> None:
         h.tick(1.0)
         for worker in h.workers.values():
             h.step(worker)
-    assert not h.rounds.open.calls
+    assert not h.rounds.open.by_fragment
 
 
 def test_a_syncer_that_stops_sleeps_until_something_is_due() -> None:
@@ -235,7 +235,7 @@ def test_only_work_that_misses_a_last_round_is_reported_as_missing(is_idle: bool
             h.adopt_all()
             h.step(punctual)
             h.rounds.heartbeat(replace(late.heartbeat(), remaining=() if is_idle else tuple(range(P))), h.now)
-            for p in list(h.rounds.open.calls):
+            for p in list(h.rounds.open.by_fragment):
                 h.answer(punctual, p)
     assert h.rounds.ending.state == "drained"
     assert h.rounds.accounts.ledger.account(late.name).merged == 0

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.net.messages import Call
+from decoupled_diloco.common.net.messages import DeltaRequest
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, MergeKind, TensorSpec
@@ -46,8 +46,8 @@ def model_of(method: MergeKind = "hidden", codec: str = "f32", **changes: Any) -
 def uploaded(model: GlobalModel, theta: Tensor, share: float) -> Contribution:
     """Encode the weights `theta` as a learner that claims this share of decay does, and decode them as the syncer."""
     me = Identity(run="run", name="me", incarnation=1, layout=model.plan.layout)
-    call = Call(run="run", term=1, round_id=0, t=0, fragment=0, version=0, attempt=1)
-    capture = Capture(call, 0, WEIGHTS, theta, Counts(), Counts(1, 1), (), (share,) if share else ())
+    request = DeltaRequest(run="run", term=1, round_id=0, t=0, fragment=0, version=0, attempt=1)
+    capture = Capture(request, 0, WEIGHTS, theta, Counts(), Counts(1, 1), (), (share,) if share else ())
     (message,) = encode_answer(me, model.plan.fragments[0], model.settings.codec_up, capture)
     contribution = DeltaAssembler(model).take(message, live=())
     assert contribution is not None

@@ -42,9 +42,16 @@ class Run:
         self, *norms: float | None, fragment: int = 0, steps: Sequence[int] = (), tokens: Sequence[int] = ()
     ) -> Weighting:
         steps = steps or [24] * len(norms)
-        call = {"fragment": fragment, "round_id": 0, "attempt": 1, "base_version": 0, "tokens_from": 0, "steps_from": 0}
+        common = {
+            "fragment": fragment,
+            "round_id": 0,
+            "attempt": 1,
+            "base_version": 0,
+            "tokens_from": 0,
+            "steps_from": 0,
+        }
         answers = [
-            Contribution(who=(name, 1), norm=norm, steps_to=count, tokens_to=size, decay_shares=(), **call)
+            Contribution(who=(name, 1), norm=norm, steps_to=count, tokens_to=size, decay_shares=(), **common)
             for name, norm, count, size in zip(self.members, norms, steps, tokens or steps, strict=True)
             if norm is not None
         ]

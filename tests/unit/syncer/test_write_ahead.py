@@ -10,7 +10,7 @@ from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.protocol.write_ahead import Records, WriteAhead, encode_entry
 from decoupled_diloco.syncer.rounds.lead_times import RoundPlan
-from decoupled_diloco.syncer.rounds.types import ClosedRound, OpenCall
+from decoupled_diloco.syncer.rounds.types import ClosedRound, OpenRound
 from records import bookkeeping_at
 from states import PLAN, STATIC, advance, delta, fresh, merge
 
@@ -22,7 +22,7 @@ def logged_merges(model: GlobalModel, cycles: int) -> list[Records]:
         updates = []
         for p in (0, 1):
             result = merge(model, p, [delta(model, p, generator) for _ in range(2)], [1.0, 2.0])
-            closed = ClosedRound(OpenCall(0, 0, p, result.base_version, 0.0, RoundPlan()), (), ())
+            closed = ClosedRound(OpenRound(0, 0, p, result.base_version, 0.0, RoundPlan()), (), ())
             updates.append((store.update_of(closed, result, 0), result.payload))
         entries.append([bytes(record) for record in encode_entry(bookkeeping_at(0, model.versions), updates)])
     return list(entries)

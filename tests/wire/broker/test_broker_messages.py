@@ -19,7 +19,7 @@ from decoupled_diloco.common.net.frames import encode
 from decoupled_diloco.common.net.messages import (
     BOTH_PLANES,
     MESSAGES,
-    Call,
+    DeltaRequest,
     Fetch,
     Message,
     Plane,
@@ -88,8 +88,8 @@ def test_the_broker_lets_a_kind_through_on_its_own_plane_only(kind: str) -> None
     assert planes == (set(Plane) if kind in BOTH_PLANES else {MESSAGES[kind].PLANE})
 
 
-CALL_TOPIC, CALL_HEADER = (
-    bytes(f) for f in encode(Call(run="run", term=1, round_id=1, t=1, fragment=3, version=1, attempt=1))
+REQUEST_TOPIC, REQUEST_HEADER = (
+    bytes(f) for f in encode(DeltaRequest(run="run", term=1, round_id=1, t=1, fragment=3, version=1, attempt=1))
 )
 
 
@@ -98,18 +98,18 @@ UPDATE = [bytes(frame) for frame in encode(update())]
 
 DROPPED: dict[str, tuple[str, str, list[bytes]]] = {
     "an empty frame": ("control", "frames", [b""]),
-    "a topic alone": ("control", "frames", [CALL_TOPIC]),
+    "a topic alone": ("control", "frames", [REQUEST_TOPIC]),
     "four frames": ("bulk", "frames", [*UPDATE, b"more"]),
     "a hundred frames": ("bulk", "frames", [*UPDATE, *[b"more"] * 97]),
-    "an unknown kind": ("control", "topic", [b"run/eval/3/", CALL_HEADER]),
+    "an unknown kind": ("control", "topic", [b"run/eval/3/", REQUEST_HEADER]),
     "a kind of the other plane": ("control", "topic", UPDATE),
-    "a control message among bulk": ("bulk", "topic", [CALL_TOPIC, CALL_HEADER]),
-    "no last delimiter": ("control", "topic", [CALL_TOPIC[:-1], CALL_HEADER]),
-    "no run": ("control", "topic", [b"/call/3/", CALL_HEADER]),
-    "a run in capitals": ("control", "topic", [b"RUN/call/3/", CALL_HEADER]),
-    "a newline in the topic": ("control", "topic", [b"run/call/3/\n", CALL_HEADER]),
-    "a newline in a name": ("control", "topic", [b"run/hello/a\nb/", CALL_HEADER]),
-    "a heartbeat of no run": ("bulk", "topic", [b"_/heartbeat//", CALL_HEADER]),
+    "a control message among bulk": ("bulk", "topic", [REQUEST_TOPIC, REQUEST_HEADER]),
+    "no last delimiter": ("control", "topic", [REQUEST_TOPIC[:-1], REQUEST_HEADER]),
+    "no run": ("control", "topic", [b"/call/3/", REQUEST_HEADER]),
+    "a run in capitals": ("control", "topic", [b"RUN/call/3/", REQUEST_HEADER]),
+    "a newline in the topic": ("control", "topic", [b"run/call/3/\n", REQUEST_HEADER]),
+    "a newline in a name": ("control", "topic", [b"run/hello/a\nb/", REQUEST_HEADER]),
+    "a heartbeat of no run": ("bulk", "topic", [b"_/heartbeat//", REQUEST_HEADER]),
     "noise": ("bulk", "topic", [bytes(range(256)), bytes(4096), bytes(4096)]),
     "a topic of a MiB": ("bulk", "topic", [b"run/" * 2**18, b"", b""]),
     "more in all than one message may have": ("bulk", "size", [UPDATE[0], bytes(2**20), bytes(2**20)]),

@@ -11,9 +11,9 @@ from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Keyframe, Message, Ping, Seed
 from keyed_broker import (
     BULK,
-    CALL,
     CONTROL,
     HEARTBEAT,
+    REQUEST,
     KeyedBroker,
     everything,
     frames,
@@ -42,7 +42,7 @@ def test_what_somebody_called_ping_says_is_no_ping(keyed: KeyedBroker) -> None:
 
 
 FORGED: dict[str, tuple[str, int, Message]] = {
-    "a learner calls": ("bob", CONTROL, CALL),
+    "a learner requests deltas": ("bob", CONTROL, REQUEST),
     "a learner sends a syncer's heartbeat": ("bob", CONTROL, HEARTBEAT),
     "a learner sends a syncer's heartbeat among bulk": ("bob", BULK, HEARTBEAT),
     "a learner welcomes": ("bob", CONTROL, welcome("eve")),
@@ -61,9 +61,9 @@ FORGED: dict[str, tuple[str, int, Message]] = {
     "an observer's seed": ("owl", BULK, Seed(name="owl", incarnation=1, **PART)),
     "an observer sends a heartbeat": ("owl", CONTROL, heartbeat("owl")),
     "an observer says hello as a learner": ("owl", CONTROL, hello("owl", role="learner")),
-    "an observer calls": ("owl", CONTROL, CALL),
+    "an observer requests deltas": ("owl", CONTROL, REQUEST),
     "an observer publishes a fragment": ("owl", BULK, update()),
-    "another run's syncer calls": ("far syncer", CONTROL, CALL),
+    "another run's syncer requests deltas": ("far syncer", CONTROL, REQUEST),
     "another run's syncer publishes a fragment": ("far syncer", BULK, update()),
     "another run's syncer sends a heartbeat": ("far syncer", CONTROL, HEARTBEAT),
     "a syncer sends a delta": ("syncer", BULK, delta(name="bob")),
@@ -99,7 +99,7 @@ def test_what_keys_are_for_passes(keyed: KeyedBroker) -> None:
     pass_on(keyed.sender("owl"), syncer[CONTROL], hello("owl-2", role="observer"))
     for listener in ("bob", "owl"):
         down = keyed.receiver(listener, CONTROL, b"run/call/", f"run/welcome/{listener}-2/".encode())
-        pass_on(keyed.sender("syncer"), down, CALL)
+        pass_on(keyed.sender("syncer"), down, REQUEST)
         pass_on(keyed.sender("syncer"), down, welcome(f"{listener}-2"))
         pass_on(keyed.sender("syncer", BULK), keyed.receiver(listener, BULK, b"run/fragment/_/"), update())
     for who in ("syncer", "bob", "owl"):

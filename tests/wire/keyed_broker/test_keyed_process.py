@@ -20,7 +20,7 @@ from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.auth_keys import new_key, revoke
 from decoupled_diloco.common.net.messages import Ping
 from decoupled_diloco.common.net.sockets import Context, Socket
-from keyed_broker import BULK, CALL, CONTROL, KeyedBroker, Peers, barred, frames, pass_on, read
+from keyed_broker import BULK, CONTROL, REQUEST, KeyedBroker, Peers, barred, frames, pass_on, read
 from transport import context, free_port
 from waiting import wait_for
 from zmq.auth.thread import ThreadAuthenticator
@@ -114,7 +114,7 @@ def test_a_broker_ends_by_itself_once_all_clients_have_left_and_pings_do_not_cou
         assert process.poll() is None, "nobody was there yet"
         listener = peers.connect(zmq.SUB, CONTROL + 1, bob if keyed else None)
         listener.subscribe(b"run/call/")
-        pass_on(up, listener, CALL)
+        pass_on(up, listener, REQUEST)
         listener.close()
         wait_for(lambda: pinged() >= 0 and process.poll() is not None, "it ends although pings come")
     told = process.communicate()[1]
@@ -129,7 +129,7 @@ def test_no_secret_appears_in_what_a_broker_tells_of_itself(tmp_path: Path) -> N
     process = child(port, "--keys", str(tmp_path / "keys"))
     with context() as made:
         keyed = Peers(made, port, {"bob": bob})
-        keyed.sender("bob").send_multipart(frames(CALL))
+        keyed.sender("bob").send_multipart(frames(REQUEST))
         revoke(tmp_path / "keys", role="learner", run="run", name="bob")
         assert barred(keyed, bob)
     process.send_signal(signal.SIGTERM)

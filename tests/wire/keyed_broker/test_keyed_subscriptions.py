@@ -13,7 +13,7 @@ from decoupled_diloco.broker.authenticator import Authenticator
 from decoupled_diloco.common.net.auth_keys import KeyRing, new_key
 from decoupled_diloco.common.net.messages import Ping
 from decoupled_diloco.monitor.doctor.connection import Connection
-from keyed_broker import BULK, CALL, CONTROL, HEARTBEAT, KeyedBroker, barred, hello, pass_on, read, welcome
+from keyed_broker import BULK, CONTROL, HEARTBEAT, REQUEST, KeyedBroker, barred, hello, pass_on, read, welcome
 from transport import context, delta, update
 from waiting import wait_for
 
@@ -22,7 +22,7 @@ SPIED: dict[str, tuple[str, bytes]] = {
     "a whole run": ("bob", b"run/"),
     "the beginning of a run's name": ("bob", b"ru"),
     "another run": ("far", b"run/"),
-    "another run's calls": ("far", b"run/call/"),
+    "another run's requests": ("far", b"run/call/"),
     "another run's heartbeats": ("far", b"_/heartbeat/run/"),
     "all runs' heartbeats": ("far", b"_/heartbeat/"),
     "everybody's welcome": ("bob", b"run/welcome/"),
@@ -49,7 +49,7 @@ def test_what_a_key_may_not_hear_it_does_not_hear(keyed: KeyedBroker, who: str, 
     pass_on(syncer, down, HEARTBEAT)
     pass_on(learner, down, Ping(run="run", name="bob", nonce=1))
     if plane == CONTROL:
-        pass_on(syncer, down, CALL)
+        pass_on(syncer, down, REQUEST)
         pass_on(syncer, down, welcome("bob"))
         pass_on(learner, hears, hello("bob"))
     else:

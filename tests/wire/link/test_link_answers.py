@@ -1,4 +1,4 @@
-"""A learner answers calls: what is captured, encoded and sent, and when."""
+"""A learner answers requests: what is captured, encoded and sent, and when."""
 
 from __future__ import annotations
 
@@ -22,11 +22,13 @@ def test_an_answer_covers_what_was_done_since_the_adoption_and_follows_its_repor
 
 
 @one_fragment
-def test_no_answer_is_given_to_a_call_right_after_an_adoption(syncer: ManualSyncer, me: Trainer, you: Trainer) -> None:
+def test_no_answer_is_given_to_a_request_right_after_an_adoption(
+    syncer: ManualSyncer, me: Trainer, you: Trainer
+) -> None:
     me.step()
     you.contribute(syncer, by=4)
     me.gets(0, 1)
-    me.hears(syncer.call())
+    me.hears(syncer.request())
     me.step()
     assert (me.model.narrow == 9).all()
     me.step()
@@ -36,7 +38,7 @@ def test_no_answer_is_given_to_a_call_right_after_an_adoption(syncer: ManualSync
 
 def test_a_new_attempt_is_answered_with_a_new_capture(syncer: ManualSyncer, me: Trainer) -> None:
     syncer.drops = lambda message: isinstance(message, Delta) and message.attempt == 1
-    me.hears(syncer.call())
+    me.hears(syncer.request())
     me.step()
     syncer.wait_for(Delta)
     delta = me.answer(syncer)
@@ -50,7 +52,7 @@ def test_a_contributor_adopts_what_its_work_went_into_before_it_answers_again(
     me.answer(syncer)
     syncer.drops = lambda message: isinstance(message, Update | Keyframe)
     syncer.merge()
-    me.hears(syncer.call())
+    me.hears(syncer.request())
     me.step()
     me.step()
     syncer.drops = lambda _: False
@@ -74,7 +76,7 @@ def test_a_learner_that_did_not_contribute_may_answer_from_an_older_anchor(
 
 def test_what_is_sent_is_the_model_as_it_was_at_its_capture(syncer: ManualSyncer, me: Trainer) -> None:
     """The link encodes only after the model has trained on."""
-    me.hears(syncer.call())
+    me.hears(syncer.request())
     with held_up(core, "encode_answer") as called:
         me.step()
         wait_for(called.is_set, "encoding has started")

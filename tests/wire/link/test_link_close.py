@@ -69,7 +69,7 @@ def test_an_exit_that_interrupts_a_step_uploads_nothing(
     syncer: ManualSyncer, me: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     me.step()
-    me.hears(syncer.call())
+    me.hears(syncer.request())
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     monkeypatch.setattr(ModelExchange, "_capture", lambda *_: signal.raise_signal(signal.SIGTERM))
     with pytest.raises(SystemExit), me.session:

@@ -67,7 +67,7 @@ def test_closing_in_mid_run_answers_once_more_and_says_goodbye(
     syncer: ManualSyncer, me: Trainer, tmp_path: Path
 ) -> None:
     me.step()
-    me.hears(syncer.call())
+    me.hears(syncer.request())
     syncer.drops = lambda message: isinstance(message, Receipt)
     with logged(tmp_path) as events:
         thread, _ = in_thread(me.session.close)

@@ -88,12 +88,14 @@ def test_only_a_fragment_with_a_different_history_is_replaced(syncer: ManualSync
     syncer.restart(with_another_narrow())
     assert summary(me.answer(syncer)) == (0, 2, 2)
     syncer.merge()
-    call = syncer.call()
-    wait_for(lambda: (heartbeat := mailbox_of(me.session).heartbeat) and heartbeat.t == call.t, "the call has arrived")
+    request = syncer.request()
+    wait_for(
+        lambda: (heartbeat := mailbox_of(me.session).heartbeat) and heartbeat.t == request.t, "the request has arrived"
+    )
     me.step()
     syncer.drops = lambda _: False
     me.gets(1, 0)
-    me.hears(call)
+    me.hears(request)
     me.step()
     assert (me.model.narrow == 2).all()
     me.step()
@@ -147,7 +149,7 @@ def test_a_learner_follows_the_highest_term_through_a_list_of_brokers(tmp_path: 
         with ManualSyncer(second, settings(), Model(5.0), term=2, key=syncer_key) as new, me.session:
             assert new.wait_for(LearnerHeartbeat)[0].bytes_up > 2**20, "byte counts continue"
             old.merge()
-            old.call()
+            old.request()
             assert summary(me.answer(new)) == (0, 2, 2)
         assert not new.all_of(Fetch)
         assert not old.all_of(Delta, fragment=1)

@@ -13,7 +13,7 @@ from waiting import wait_for
 def test_progress_is_reported_while_a_delta_is_encoded_and_an_update_is_hashed(
     syncer: ManualSyncer, me: Trainer
 ) -> None:
-    me.hears(syncer.call())
+    me.hears(syncer.request())
     with held_up(core, "encode_answer") as called:
         me.step()
         wait_for(called.is_set, "encoding has started")

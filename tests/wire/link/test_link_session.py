@@ -11,7 +11,7 @@ from decoupled_diloco.common.net.messages import Delta, Fetch, Notice
 from decoupled_diloco.learner.session import join
 from link_trainer import Model, Trainer, summary, trainer
 from manual_syncer import ManualSyncer, settings
-from session_mailbox import pending, wait_for_call, wait_for_update
+from session_mailbox import pending, wait_for_request, wait_for_update
 from torch import nn
 from transport import free_port, running_broker
 from waiting import wait_for
@@ -41,7 +41,7 @@ def test_a_loss_that_is_not_finite_resets_the_learner_once_and_then_it_has_diver
 
 
 def test_parameters_that_are_not_finite_are_never_sent(syncer: ManualSyncer, me: Trainer) -> None:
-    me.hears(syncer.call())
+    me.hears(syncer.request())
     me.step(by=float("nan"))
     wait_for(lambda: pending(me.session).nonfinite, "the link finds it")
     me.step(by=0.0)
@@ -85,7 +85,7 @@ def test_the_answers_of_a_bf16_model_are_measured_from_what_it_holds(broker: str
     model = nn.Linear(30, 20, bias=False).bfloat16()
     quantized = settings(fragments=1, codec_up="int4", codec_down="int4", outer_lr=0.7)
     with ManualSyncer(broker, quantized) as syncer, join(model, None, address=broker, run="r") as session:
-        wait_for_call(session, syncer.call())
+        wait_for_request(session, syncer.request())
         model.weight.data += 0.1234
         session.step(tokens=1)
         new = syncer.merge()[:600]
@@ -93,7 +93,7 @@ def test_the_answers_of_a_bf16_model_are_measured_from_what_it_holds(broker: str
         session.step(tokens=1)
         assert torch.equal(model.weight.detach().view(-1), new.bfloat16())
         assert not torch.equal(model.weight.detach().view(-1).float(), new)
-        wait_for_call(session, syncer.call())
+        wait_for_request(session, syncer.request())
         session.step(tokens=1)
         assert syncer.delta().norm == 0, "rounding the global model to bf16 is not progress"
 

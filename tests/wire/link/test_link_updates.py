@@ -6,7 +6,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.common.net.messages import Call, Fetch, Keyframe, LearnerHeartbeat, SyncerHeartbeat, Update
+from decoupled_diloco.common.net.messages import (
+    DeltaRequest,
+    Fetch,
+    Keyframe,
+    LearnerHeartbeat,
+    SyncerHeartbeat,
+    Update,
+)
 from link_trainer import Trainer, once, one_fragment, summary, trainer
 from logged import logged
 from manual_syncer import ManualSyncer
@@ -59,10 +66,10 @@ def test_an_update_with_another_digest_is_never_adopted(syncer: ManualSyncer, me
 def test_messages_under_a_lower_term_are_ignored(syncer: ManualSyncer, me: Trainer) -> None:
     syncer.restart()
     syncer.wait_for(LearnerHeartbeat, term=2)
-    syncer.drops = lambda message: isinstance(message, SyncerHeartbeat)  # each one would replace the list of calls
-    syncer.say(Call(run="r", term=1, round_id=70, t=0, fragment=1, version=0, attempt=1))
-    me.hears(syncer.call())
-    assert [call.round_id for call in pending(me.session).calls] == [0]
+    syncer.drops = lambda message: isinstance(message, SyncerHeartbeat)  # each one would replace the list of requests
+    syncer.say(DeltaRequest(run="r", term=1, round_id=70, t=0, fragment=1, version=0, attempt=1))
+    me.hears(syncer.request())
+    assert [request.round_id for request in pending(me.session).requests] == [0]
 
 
 def test_a_learner_whose_copy_differs_is_reset_and_answers_again(syncer: ManualSyncer, me: Trainer) -> None:

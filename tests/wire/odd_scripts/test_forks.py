@@ -18,7 +18,7 @@ from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.learner.session import join
 from facts import assert_mentions, raises_with
 from odd_scripts import member, model_of, move, syncer_at, trained, trained_of
-from session_mailbox import wait_for_call
+from session_mailbox import wait_for_request
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 from waiting import wait_for
@@ -190,7 +190,7 @@ def test_what_was_not_stepped_is_not_sent(broker: str) -> None:
     model = model_of(-1.0)
     optimizer = torch.optim.SGD(trained_of(model), lr=0.25)
     with syncer_at(broker) as syncer, join(model, optimizer, address=broker, name="me", run="r") as session:
-        wait_for_call(session, syncer.call())
+        wait_for_request(session, syncer.request())
         for _ in range(3):
             trained(model, optimizer, float("inf"))
             assert session.step(tokens=10)

@@ -18,7 +18,7 @@ from decoupled_diloco.learner.session import Session
 from logged import logged
 from manual_syncer import ManualSyncer
 from odd_scripts import member, model_of, move, syncer_at, trained_of
-from session_mailbox import wait_for_call, wait_for_update
+from session_mailbox import wait_for_request, wait_for_update
 from torch import nn
 
 
@@ -81,7 +81,7 @@ def one_round(syncer: ManualSyncer, session: Session, model: nn.Module, mode: Mo
     fragment, local_model = syncer.plan.fragments[0], LocalModel(model, syncer.plan)
     anchor = cast_through(fragment, syncer.public[0])
     loss = torch.full((), 1.0, dtype=torch.float32, device="cpu")
-    wait_for_call(session, syncer.call())
+    wait_for_request(session, syncer.request())
     move(model, -0.25)
     wanted = CODECS["int8"].decode_delta(anchor, CODECS["int8"].encode_delta(anchor, local_model.vector(fragment)))
     with mode():

@@ -55,7 +55,7 @@ def test_a_syncer_merges_its_deltas_and_a_learner_s_copy_follows_its_updates(tmp
         assert delta.size < codec.most_bytes(run.store.model.plan.fragments[delta.fragment].length)
         assert {update.codec for update in a.all_heard(Update)} == {codec.name}
         assert not a.all_heard(Keyframe, lambda keyframe: keyframe.version > 0), "its copy needed no repair"
-        assert set(run.rejected) <= {"attempt", "late"}  # on a busy machine, a call can end with its delta in flight
+        assert set(run.rejected) <= {"attempt", "late"}  # on a busy machine, a round can end with its delta in flight
     final = load_file(tmp_path / "model.safetensors")
     for name, weights in a.model.state_dict().items():
         assert torch.equal(weights, final[name])

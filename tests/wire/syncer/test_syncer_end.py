@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import SaveFailed
-from decoupled_diloco.common.net.messages import Call, Goodbye, Hello, SyncerHeartbeat
+from decoupled_diloco.common.net.messages import DeltaRequest, Goodbye, Hello, SyncerHeartbeat
 from decoupled_diloco.common.registry.registry import list_runs, read_status
 from decoupled_diloco.common.run.evaluation import Evaluation
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
@@ -114,7 +114,7 @@ def test_a_healthy_thread_does_not_hide_a_hung_checkpoint(tmp_path: Path, monkey
 @pytest.mark.slow
 def test_stop_says_that_it_waits_for_the_final_checkpoint(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with ThreadPoolExecutor() as pool, logged(tmp_path) as events, syncer_run(tmp_path / "run") as run:
-        run.learner("a").wait_heard(Call)
+        run.learner("a").wait_heard(DeltaRequest)
         with hung_checkpoints(run):
             stopping = pool.submit(stop_run, run.address, "run", timeout_seconds=60)
             wait_for(lambda: "to write the final checkpoint" in capsys.readouterr().err, "the command reports", 60)
@@ -187,9 +187,9 @@ def test_checkpoints_that_fail_are_logged_once_and_so_is_the_end_of_the_trouble(
         assert saved_at <= last_good < writer.saved_at  # type: ignore[operator]
 
 
-def test_a_syncer_that_is_stopped_reports_it_and_closes_its_calls_so_that_nobody_waits_for_it(run: SyncerRun) -> None:
+def test_a_syncer_that_is_stopped_reports_it_and_closes_its_rounds_so_that_nobody_waits_for_it(run: SyncerRun) -> None:
     a = run.learner("a", merges=0)
-    a.wait_heard(Call)
+    a.wait_heard(DeltaRequest)
     run.stop()
     last = a.wait_heard(SyncerHeartbeat, lambda heartbeat: heartbeat.state == "stopping" and not heartbeat.calls)
     assert last.versions == run.versions
@@ -218,10 +218,10 @@ def test_a_syncer_that_is_stopped_waits_for_no_answer_when_all_clients_have_left
         run.stop()
         run.start(stop_seconds=600)
         a = run.learner("a", merges=0)
-        a.wait_heard(Call)
+        a.wait_heard(DeltaRequest)
         a.leave()
         wait_for(lambda: not run.rounds.members.live(), "it has left")
-        assert run.rounds.open.calls
+        assert run.rounds.open.by_fragment
         run.syncer.stop()
         wait_for(lambda: run.has_exited, "the syncer ends")
         assert run.failure == []

@@ -21,7 +21,7 @@ def test_tokens_of_micro_batches_are_booked_with_the_step_that_learns_from_them(
         if call % 8 == 7:
             optimizer.step()
             optimizer.zero_grad()
-        lone.call(call)
+        lone.request(call)
         lone.session.step(tokens=10)
         assert lone.session.local_steps == (call + 1) // 8
         assert lone.session.adapter.tokens == (call + 1) // 8 * 80
@@ -49,7 +49,7 @@ def scaled_steps(lone: Lone, model: nn.Module, optimizer: Optimizer, scale: Call
         scaler.update(1.0)
         made += any(not torch.equal(a, b) for a, b in zip(before, model.parameters(), strict=True))
         before = [p.detach().clone() for p in model.parameters()]
-        lone.call(number)
+        lone.request(number)
         lone.session.step(tokens=10)
     return made
 
@@ -119,7 +119,7 @@ def test_a_learner_that_passes_no_tokens_answers_nothing_and_reports_it_once(
     lone: Lone, model: Model, optimizer: Optimizer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for number in range(20):
-        lone.call(number)
+        lone.request(number)
         step(lone, model, optimizer, tokens=0)
     assert lone.session.local_steps == 20
     assert not lone.answers()

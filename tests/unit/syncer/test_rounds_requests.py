@@ -7,40 +7,40 @@ from itertools import pairwise
 
 import pytest
 from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS
-from decoupled_diloco.syncer.rounds.types import Called, ClosedRound, Contribution
+from decoupled_diloco.syncer.rounds.types import ClosedRound, Contribution, Requested
 from rounds_driver import SIZES, P, driven, of
 
 
-def test_a_learner_that_keeps_restarting_does_not_postpone_the_first_call_forever() -> None:
+def test_a_learner_that_keeps_restarting_does_not_postpone_the_first_round_forever() -> None:
     h = driven()
-    called = []
+    requested = []
     for incarnation in range(9, 74):
         h.join("restarting", incarnation, step_seconds=0.0)
         for worker in h.workers.values():
             h.step(worker)
-        called += of(h.tick(1.0), Called)
-    assert called
+        requested += of(h.tick(1.0), Requested)
+    assert requested
 
 
-def test_the_first_call_waits_until_every_welcomed_learner_has_done_one_timed_step() -> None:
+def test_the_first_round_waits_until_every_welcomed_learner_has_done_one_timed_step() -> None:
     h = driven()
     late = h.join("late", 9, step_seconds=0.0)
     h.step(late)
-    assert not of(h.tick(5.0), Called)
+    assert not of(h.tick(5.0), Requested)
     late.step_seconds = 1.0
     for worker in h.workers.values():
         h.step(worker, 5)
-    assert len(of(h.tick(), Called)) == 1
+    assert len(of(h.tick(), Requested)) == 1
 
 
 def test_rounds_keep_the_pace_of_the_typical_learner_however_fast_answers_come() -> None:
     h = driven()
     opened = []
     for tenth in range(200):
-        opened += [h.now] * len(of(h.tick(0.1), Called))
+        opened += [h.now] * len(of(h.tick(0.1), Requested))
         for worker in h.workers.values():
             h.step(worker, int(tenth % 10 == 0))
-            for p in list(h.rounds.open.calls):
+            for p in list(h.rounds.open.by_fragment):
                 h.answer(worker, p)
         h.tick()
         h.adopt_all()
@@ -49,17 +49,17 @@ def test_rounds_keep_the_pace_of_the_typical_learner_however_fast_answers_come()
     assert min(gaps) >= 1.0 - 1e-9
 
 
-def test_every_fragment_is_called_every_H_steps() -> None:
+def test_every_fragment_is_requested_every_H_steps() -> None:
     h = driven(1, sync_every=10)
     for half in range(120):
         h.step(h.workers["w0"], half % 2)
         h.tick(0.5)
-        for p in list(h.rounds.open.calls):
+        for p in list(h.rounds.open.by_fragment):
             h.answer(h.workers["w0"], p)
         h.tick()
         h.adopt_all()
     for fragment in range(P):
-        steps = [merge.call.t for merge in h.merges if merge.call.fragment == fragment]
+        steps = [merge.round.t for merge in h.merges if merge.round.fragment == fragment]
         assert [later - earlier for earlier, later in pairwise(steps)] == [10] * 5
 
 
@@ -83,14 +83,14 @@ def test_work_that_a_merge_overwrites_is_lost_at_once() -> None:
     assert account.lost == pytest.approx(account.reported * SIZES[p] / sum(SIZES), abs=1)
 
 
-def test_no_more_than_tau_calls_are_open_and_the_schedule_waits_meanwhile() -> None:
+def test_no_more_than_tau_rounds_are_open_and_the_schedule_waits_meanwhile() -> None:
     h = driven(overlap=2)
     h.open_one()
     for _ in range(20):
         h.tick(1.0)
         for worker in h.workers.values():
             h.step(worker)
-    assert len(h.rounds.open.calls) == 2
+    assert len(h.rounds.open.by_fragment) == 2
     assert h.rounds.clock.round_id == 2
 
 
@@ -131,7 +131,7 @@ def test_a_round_that_has_lost_its_quorum_does_not_keep_the_syncer_busy() -> Non
     h.answer(h.workers["w0"], p)
     h.rounds.heartbeat(replace(idle.heartbeat(), remaining=()), h.now)
     h.tick()
-    closes_at = h.rounds.open.calls[p].closes_at
+    closes_at = h.rounds.open.by_fragment[p].closes_at
     assert closes_at is not None
     h.rounds.left(idle.who, idle.steps, idle.heartbeat().tokens)
     assert not of(h.tick(closes_at - h.now + 0.01), ClosedRound)
@@ -146,11 +146,11 @@ def test_below_the_quorum_nothing_is_merged_and_old_captures_are_dropped_at_each
     for _ in range(10):
         h.tick(1.0)
         h.step(h.workers["w0"])
-    call = h.rounds.open.calls[p]
+    round_ = h.rounds.open.by_fragment[p]
     assert not h.merges
-    assert call.attempt > 1
-    assert not call.answers
-    old = h.workers["w0"].answer(call.round_id, 1, p)
+    assert round_.attempt > 1
+    assert not round_.answers
+    old = h.workers["w0"].answer(round_.round_id, 1, p)
     assert h.rounds.answer(old) == "attempt"
     newcomer = h.join("w2", 77)
     h.step(newcomer, 2)
@@ -161,20 +161,20 @@ def test_below_the_quorum_nothing_is_merged_and_old_captures_are_dropped_at_each
 
 @pytest.mark.parametrize("travel_seconds", [0.2, 3.0, 40.0, 400.0])
 def test_answers_that_travel_for_longer_than_a_round_are_merged_all_the_same(travel_seconds: float) -> None:
-    """Each is of an attempt that was open when it was captured; one that is called off too soon would never be met."""
+    """Each is of an attempt that was open when it was captured; one that is given up too soon would never be met."""
     h = driven(2, quorum=2)
     under_way: list[tuple[float, Contribution]] = []
     attempts: list[int] = []
     while len(h.merges) < 8:
         assert h.now < 100 + 60 * travel_seconds + 600, "nothing is ever merged"
-        for called in of(h.tick(min(max(0.1, travel_seconds / 50), 2.0)), Called):
-            call = called.call
+        for requested in of(h.tick(min(max(0.1, travel_seconds / 50), 2.0)), Requested):
+            round_ = requested.round
             for worker in h.workers.values():
-                answer = worker.answer(call.round_id, call.attempt, call.fragment)
+                answer = worker.answer(round_.round_id, round_.attempt, round_.fragment)
                 under_way.append((h.now + travel_seconds, answer))
         for merge in of(h.actions[-20:], ClosedRound):
             if len(attempts) < len(h.merges) and merge is h.merges[-1]:
-                attempts.append(merge.call.attempt)
+                attempts.append(merge.round.attempt)
         h.adopt_all()
         for worker in h.workers.values():
             h.step(worker)
@@ -194,7 +194,7 @@ def test_while_too_few_are_here_captures_are_made_anew_at_the_usual_pace() -> No
     seen = []
     for _ in range(30):
         h.step(h.workers["w0"])
-        seen.append(len(of(h.tick(1.0), Called)))
+        seen.append(len(of(h.tick(1.0), Requested)))
     assert sum(seen[10:]) >= 9
 
 
@@ -205,10 +205,10 @@ def test_a_stalled_learner_that_says_hello_again_opens_no_round_without_a_clock(
     assert h.tick() == []
 
 
-def test_a_skipped_learner_is_called_when_the_others_leave() -> None:
+def test_a_skipped_learner_is_asked_when_the_others_leave() -> None:
     h = driven(2)
-    h.rounds.members.by_name["w1"].link.record_call(-1, h.now + 1000, 1)  # its uplink is busy
+    h.rounds.members.by_name["w1"].link.record_request(-1, h.now + 1000, 1)  # its uplink is busy
     h.tick()
-    assert h.rounds.wire_calls()[0].deferred == ("w1",)
+    assert h.rounds.wire_requests()[0].deferred == ("w1",)
     h.rounds.left(h.workers["w0"].who, 2, 20)
-    assert [h.rounds.wire_call(called.call).deferred for called in of(h.tick(), Called)] == [()]
+    assert [h.rounds.wire_request(requested.round).deferred for requested in of(h.tick(), Requested)] == [()]
