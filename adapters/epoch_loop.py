@@ -127,7 +127,7 @@ def join_epochs(
         log.info("training_alone", message="no broker is named, so this script trains without a run")
         return EpochLoop(remaining)
     check_first_training(options.get("address"), _ONE_LOOP)
-    if not loaders.is_table(loader):
+    if not loaders.is_map_style(loader):
         raise SettingError(_NOT_A_LOADER)
     if not (numbers and len(loader)):
         raise SettingError(f"there is nothing to train on: {len(numbers)} epochs of {len(loader)} batches")

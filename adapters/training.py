@@ -22,7 +22,7 @@ from ..common.printable import first_names
 from ..common.process import outcome
 from ..learner.arguments import check_first_training, launcher_options, overridden, tensor_options
 from ..learner.checks.training_checks import sample_of
-from ..learner.data.loaders import is_table
+from ..learner.data.loaders import is_map_style
 from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
@@ -213,7 +213,7 @@ class Training:
 
     def compare_rows(self, loader: Any) -> None:
         """Let the run check that other learners have the same rows as `loader`. A stream cannot be checked."""
-        if is_table(loader):
+        if is_map_style(loader):
             self.feed.compare_rows(loader.dataset, loader)
 
     def divide(self, loader: Any, **options: Any) -> bool:

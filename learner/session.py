@@ -668,7 +668,7 @@ class Session:
             ```
         """
         self._guard.check("sampler()")
-        self._feed.check_table(len(dataset))
+        self._feed.check_dataset(len(dataset))
         return self._feed.sampler(dataset, split_ranks=split_ranks)
 
     def accumulation_steps(self, batch_index: int = 0) -> int:

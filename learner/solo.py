@@ -98,7 +98,8 @@ class SoloSession:
         epochs: Iterable[Iterator[T]] = loaders.read_epochs(loader, max_passes)
         if loaders.is_stream(loader):  # as in a run, continue after the batches that a checkpoint has trained on
             epochs = [islice(chain.from_iterable(epochs), self._settings.start_step * self._accumulation_steps, None)]
-        groups = loaders.group_steps(loader, epochs, self.accumulation_steps, spans_epochs=not loaders.is_table(loader))
+        spans_epochs = not loaders.is_map_style(loader)
+        groups = loaders.group_steps(loader, epochs, self.accumulation_steps, spans_epochs=spans_epochs)
         while not self.finished:
             micro_batches = next(groups, [])
             if max_passes is not None and self._group is not None:  # the ranks' shards may end at different steps

@@ -2,10 +2,10 @@
 
 Shards are numbered across passes: with 16 shards, number 19 is the fourth shard in the second pass. Its row 5 has the
 *position* 19 * stride + 5. If the shards' lengths are unknown, the stride leaves room for any, and whoever finds the
-end of a shard reports the rest of that room as done. A *table* is a corpus of one shard in which seeking is free.
+end of a shard reports the rest of that room as done. A map-style dataset is one shard in which seeking is free.
 
-The syncer leases ranges of positions to *readers*. A learner has one for a table, and otherwise one for each loader
-worker of each data-parallel rank.
+The syncer leases ranges of positions to *readers*. A learner has one for a map-style dataset, and otherwise one for
+each loader worker of each data-parallel rank.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, field
 from msgspec.structs import astuple
 
 from ..schema import MAX_COUNT, Count, Name, PositiveCount, Record
@@ -49,7 +49,7 @@ class Corpus(Record, frozen=True, omit_defaults=True):
     shards: Annotated[int, Meta(ge=1, le=MAX_SHARDS)] = 1
     shard_rows: Count = 0
     """The length of each shard, or 0 if it is unknown."""
-    is_table: bool = False
+    is_map_style: bool = field(default=False, name="is_table")  # the name that is sent and stored
     """Whether seeking is free. If not, a reader reaches a position by reading its shard from the start."""
     item_rows: PositiveCount = 1
     """The number of positions in each item of a shard."""
@@ -98,7 +98,7 @@ class ReadCounts(Record, frozen=True, omit_defaults=True):
 
 
 class DataReport(Record, frozen=True, omit_defaults=True):
-    """What a learner has read. For a table, only `trained` is set, because join() has described it."""
+    """What a learner has read. For a map-style dataset, only `trained` is set, because join() has described it."""
 
     trained: ReportedRanges = ()
     """The latest ranges that optimizer steps have trained on."""
@@ -113,8 +113,8 @@ class DataReport(Record, frozen=True, omit_defaults=True):
 
     def validate(self) -> None:
         _check_ranges(self.trained + self.drawn)
-        if self.corpus is not None and (self.corpus.is_table or self.corpus.key < 0):
-            raise ValueError("only the syncer describes tables, whose keys are negative")
+        if self.corpus is not None and (self.corpus.is_map_style or self.corpus.key < 0):
+            raise ValueError("only the syncer describes map-style datasets, whose keys are negative")
 
 
 class Lease(Record, frozen=True, omit_defaults=True):
@@ -122,7 +122,7 @@ class Lease(Record, frozen=True, omit_defaults=True):
 
     corpus: Corpus
     ranges: Annotated[tuple[LeasedRanges, ...], Meta(max_length=MAX_READERS)]
-    """Each reader's ranges, in reading order. Except in a table, none crosses the end of a shard."""
+    """Each reader's ranges, in reading order. Except in a map-style dataset, none crosses the end of a shard."""
     is_last: bool = False
     """Whether all of the job's remaining rows are leased, so that the learner has done its part after these."""
     is_suspended: bool = False

@@ -122,7 +122,7 @@ class Job:
         return 1 / self.steps_per_epoch if self.steps_per_epoch else 0.0
 
 
-def table_size(dataset_size: int, epochs_per_step: float) -> int:
+def epoch_positions(dataset_size: int, epochs_per_step: float) -> int:
     """Return the number of positions in one epoch of a dataset, or 0 if an argument is unknown.
 
     There is one for each row, unless the steps outnumber the rows, as with GRPO. Each step must complete at least one.

@@ -14,11 +14,11 @@ from __future__ import annotations
 import math
 from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from ..config import ENDLESS_STEPS, MAX_DATASET_SIZE, Divide
 from ..schema import MAX_COUNT, Amount, Count, PositiveCount, Proportion, Record
-from .job import Job, round_up, table_size
+from .job import Job, epoch_positions, round_up
 
 AHEAD_FRACTION = 0.05
 """A checkpoint may be ahead of the run by this part of the job without a warning, since learners estimate progress."""
@@ -64,8 +64,8 @@ class RowLimit(Record, frozen=True, kw_only=True):
 class SharedJob(Record, frozen=True):
     """The work that the learners divide among themselves.
 
-    Work is measured in positions of the job's map-style dataset (its *table*) or, if it has none, in optimizer steps of
-    the first learner's script.
+    Work is measured in positions of the job's map-style dataset or, if it has none, in optimizer steps of the first
+    learner's script.
     """
 
     steps: PositiveCount
@@ -74,8 +74,8 @@ class SharedJob(Record, frozen=True):
     has_epochs: bool = True
     """False if the length of an epoch is unknown, as for a stream. The whole job then counts as one epoch."""
     dataset_size: Count = 0
-    table_size: Count = 0
-    """The rows of the job's dataset, and the positions in one of its epochs. Both are 0 if it has no table."""
+    epoch_positions: Count = field(default=0, name="table_size")  # the name that is sent and stored
+    """The rows of the job's dataset, and the positions in one of its epochs. Both are 0 unless it is map-style."""
     batch_size: Amount = 0.0
     """The first learner's `Job.batch_size`, or 0 if it is unknown."""
     accumulation: PositiveCount = 1
@@ -105,14 +105,14 @@ class SharedJob(Record, frozen=True):
         can_end_sooner = accumulation > 1 or row_limit.fraction < 1 or not keeps_steps
         if not (has_length and can_end_sooner):
             return None
-        size = table_size(job.dataset_size or 0, job.epochs_per_step)
-        has_table = 0 < epochs * size <= MAX_DATASET_SIZE
+        size = epoch_positions(job.dataset_size or 0, job.epochs_per_step)
+        is_map_style = 0 < epochs * size <= MAX_DATASET_SIZE
         return cls(
             steps=steps,
             epochs=epochs or 1.0,
             has_epochs=epochs > 0,
-            dataset_size=(job.dataset_size or 0) if has_table else 0,
-            table_size=size if has_table else 0,
+            dataset_size=(job.dataset_size or 0) if is_map_style else 0,
+            epoch_positions=size if is_map_style else 0,
             batch_size=float(job.batch_size or 0),
             accumulation=accumulation,
             row_limit=row_limit,
@@ -122,7 +122,7 @@ class SharedJob(Record, frozen=True):
     @property
     def total(self) -> int:
         """The work of the whole job."""
-        return round_up(self.epochs * self.table_size) or self.steps
+        return round_up(self.epochs * self.epoch_positions) or self.steps
 
     def epochs_per_step(self, job: Job) -> float:
         """Return the part of the shared epoch in one whole step of a learner's own `job`, or 0 if it is unknown."""
@@ -134,7 +134,7 @@ class SharedJob(Record, frozen=True):
     def step_work(self, epochs_per_step: float) -> float:
         """Return the work in a script's whole step, or in the first learner's if `epochs_per_step` is 0."""
         work = self.total * epochs_per_step / self.epochs if epochs_per_step else self.total / self.steps
-        least = 1.0 if self.table_size else 1e-3  # so that an absurd claim cannot make the job endless
+        least = 1.0 if self.epoch_positions else 1e-3  # so that an absurd claim cannot make the job endless
         return min(max(work, least), self.total)
 
     def steps_in(self, work: float) -> int:

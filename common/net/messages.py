@@ -128,7 +128,7 @@ class RowSample(Record, frozen=True):
     rows: Count
     """The length of the dataset, which determines the indices of the sampled rows."""
     is_stored: bool
-    """Whether the rows were looked up in a table, rather than computed by the user's code."""
+    """Whether the rows were read from stored data, rather than computed by the user's code."""
     columns: Annotated[tuple[Column, ...], Meta(max_length=SAMPLED_COLUMNS)]
     """Each column's name, and its fingerprint in each sampled row, or None if the value cannot be compared."""
 

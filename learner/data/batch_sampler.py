@@ -152,7 +152,7 @@ class SharedBatches:
         """Return a random block for a learner without positions, so that it never waits. Its ranks pick the same."""
         self._spare_blocks += 1
         batches = self._batches(self._epoch)
-        generator = random.Random(f"{self._work.table.trained} {self._spare_blocks}")
+        generator = random.Random(f"{self._work.row_queue.trained} {self._spare_blocks}")
         start = generator.randrange(len(batches) // self._block) * self._block
         return batches[start : start + self._block]
 

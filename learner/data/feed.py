@@ -1,8 +1,8 @@
 """Makes a script's data loader read what the run leases to this learner. Session.steps() and the adapters use it.
 
 the loader reads                               it becomes                            see
-a map-style dataset, shuffled                  a table of rows                       sampler.py
-a map-style dataset, with any other sampler    a table of that sampler's batches     batch_sampler.py
+a map-style dataset, shuffled                  leased rows                           sampler.py
+a map-style dataset, with any other sampler    leased batches of that sampler        batch_sampler.py
 `Shards`, or any other stream                  a corpus of shards                    streams.py, reader.py
 anything else                                  nothing; it only gets another seed    loaders.py
 """
@@ -84,12 +84,12 @@ class Feed:
 
     def read(self, loader: Any, cleanup: ExitStack, max_passes: int | None) -> Iterator[list[Any]]:
         """Yield the micro-batches of each step, for Session.steps(). `cleanup` restores the loader."""
-        is_table = loaders.is_table(loader)
-        if is_table:
+        is_map_style = loaders.is_map_style(loader)
+        if is_map_style:
             self._check_epoch(loader)
             self.compare_rows(loader.dataset, loader)
         loaders.reseed_workers(loader, self._seed)
-        if is_table:
+        if is_map_style:
             self._link.mailbox.row_tally.loader_kind = "table"
         elif not isinstance(loader, Iterator):  # a generator is the script's own sampling
             self.declare_loader()
@@ -98,7 +98,7 @@ class Feed:
         # The reader of a divided stream counts the passes of the whole run.
         epochs = loaders.read_epochs(loader, None if self.is_divided else max_passes)
         size = partial(self.work.sizer.micro_batches, 0)
-        for micro_batches in loaders.group_steps(loader, epochs, size, spans_epochs=not is_table):
+        for micro_batches in loaders.group_steps(loader, epochs, size, spans_epochs=not is_map_style):
             self.count_batches(micro_batches)
             yield micro_batches
         if not (self._sees_batches or self.is_divided):  # a divided stream may have been read by the others
@@ -132,7 +132,7 @@ class Feed:
         self.is_divided = False
         self.work.sizer.undivided_reason = "script" if loaders.can_divide_rows(loader) else "loader"
         if not loaders.can_share_stream(loader):
-            self.is_divided = self._divide_table(loader, cleanup, accumulation)
+            self.is_divided = self._divide_map_style(loader, cleanup, accumulation)
         elif self._link.me.shares_data or loaders.shards_of(loader) is not None:
             self._divide_stream(loader, cleanup, accumulation, max_passes, prefetched, skips_trained=skips_trained)
             self.is_divided = True
@@ -222,8 +222,8 @@ class Feed:
             self._link.wake()
         self._timer.leave_out_wait(self._link.now() - began_at)
 
-    # --- tables ------------------------------------------------------------------------------------------------------
-    def check_table(self, rows: int) -> None:
+    # --- map-style datasets ------------------------------------------------------------------------------------------
+    def check_dataset(self, rows: int) -> None:
         """Raise SettingError if the dataset is empty, or if the learners share a job that does not describe it."""
         if not rows:
             raise SettingError("the dataset is empty, so it has no rows to train on")
@@ -236,10 +236,10 @@ class Feed:
             )
 
     def _check_epoch(self, loader: Any) -> None:
-        """Like check_table(), but for a loader, whose sampler may draw more or fewer rows than its dataset has."""
+        """Like check_dataset(), but for a loader, whose sampler may draw more or fewer rows than its dataset has."""
         job = self.work.job
         if not (job.dataset_size and job.epochs_per_step and isinstance(loader, Sized)):
-            self.check_table(len(loader.dataset))
+            self.check_dataset(len(loader.dataset))
         elif self._link.me.shares_data and not self._has_job_epoch(loader):
             raise SettingError(
                 f"an epoch of the loader has {math.ceil(len(loader) / job.accumulation)} steps of {job.accumulation} "
@@ -258,22 +258,23 @@ class Feed:
     def sampler(self, dataset: Sized, *, split_ranks: bool) -> RunSampler:
         """See Session.sampler()."""
         self.compare_rows(dataset)
-        is_leased = self._link.me.shares_data and self.work.table_size == self.work.job.dataset_size == len(dataset)
+        work = self.work
+        is_leased = self._link.me.shares_data and work.epoch_positions == work.job.dataset_size == len(dataset)
         if is_leased:
             self._link.mailbox.row_tally.loader_kind = "table"
         return RunSampler(
             len(dataset),
-            self.work if is_leased else None,
+            work if is_leased else None,
             run_seed=self._settings.seed,
             own_seed=self._seed,
             rank=self._lockstep.data_rank if split_ranks else 0,
             world_size=self._lockstep.data_world_size if split_ranks else 1,
         )
 
-    def _divide_table(self, loader: Any, cleanup: ExitStack, accumulation: int) -> bool:
+    def _divide_map_style(self, loader: Any, cleanup: ExitStack, accumulation: int) -> bool:
         rows = loaders.count_rows([loader])
         is_described = rows is not None and (rows == self.work.job.dataset_size or self._has_job_epoch(loader))
-        positions = self.work.table_size if self._link.me.shares_data and is_described else 0
+        positions = self.work.epoch_positions if self._link.me.shares_data and is_described else 0
         # This looks at the script's own samplers, so it comes before they are replaced.
         base = loaders.unwrap(loader)
         batcher = loaders.row_batcher(base) if self._may_divide_rows(loader) else None
@@ -282,13 +283,13 @@ class Feed:
         ):
             return False
         if batcher is not None:
-            self._divide_table_rows(base, batcher, cleanup, accumulation)
+            self._divide_map_style_rows(base, batcher, cleanup, accumulation)
         loaders.limit_prefetch(loader, cleanup)
         self.declare_micro_batches(len(loader))
         self._link.mailbox.row_tally.loader_kind = "table"
         return True
 
-    def _divide_table_rows(self, loader: Any, batcher: Any, cleanup: ExitStack, accumulation: int) -> None:
+    def _divide_map_style_rows(self, loader: Any, batcher: Any, cleanup: ExitStack, accumulation: int) -> None:
         """Let a DataLoader that reads the leased rows yield smaller batches. `batcher` is its plain BatchSampler."""
         outermost = loader.batch_sampler
         processes = getattr(outermost, "num_processes", 1)  # if Accelerate splits the batches among the ranks

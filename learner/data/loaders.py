@@ -30,12 +30,12 @@ SEEDS = 2**32
 MAX_INDICES = 5_000_000
 """The batches of larger epochs are not listed. An index takes about 40 bytes, and two epochs are kept."""
 PREFETCHED_BATCHES = 8
-"""Most batches that a loader's workers together may prefetch from a table's lease; at least two per worker."""
+"""Most batches that a loader's workers together may prefetch from a map-style dataset; at least two each."""
 NO_BATCHES = "the loader has no batches; check the data's path, and that it holds at least one whole batch"
 
 
 def check_passes(loader: Any, max_passes: object) -> None:
-    if max_passes is not None and is_table(loader):
+    if max_passes is not None and is_map_style(loader):
         raise SettingError("max_passes is for streams; give the passes over a map-style dataset as Job(epochs=...)")
     if max_passes is not None and not (isinstance(max_passes, int) and max_passes >= 1):
         raise SettingError(f"max_passes must be a whole number above 0, or None, not {max_passes!r}")
@@ -135,7 +135,7 @@ def shards_of(loader: Any) -> Shards[Any] | None:
     return dataset if isinstance(dataset, Shards) else None
 
 
-def is_table(loader: Any) -> bool:
+def is_map_style(loader: Any) -> bool:
     """Whether the loader reads a map-style dataset."""
     return count_rows([loader]) is not None and not is_stream(loader)
 

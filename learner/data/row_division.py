@@ -192,7 +192,7 @@ class DividedBatchSampler:
             indices = next(whole_batches, None)
             if indices is None:
                 return
-            drawn = work.table.drawn
+            drawn = work.row_queue.drawn
             rows_left -= len(indices)
             self._divider.note_read(iteration, _Batch(rows=None))
             yield indices

@@ -265,7 +265,7 @@ class Mailbox:
         """Post this learner's part of the job and of the data, effective at the next session.step()."""
         with self._changed:
             self._schedule = schedule
-        if schedule.lease is not None and not schedule.lease.corpus.is_table:
+        if schedule.lease is not None and not schedule.lease.corpus.is_map_style:
             self.shard_lease = schedule.lease, now
 
     def note_merge(self, t: int, now: float) -> None:

@@ -8,8 +8,8 @@ Example: the script's batch has 32 rows, and this learner has half of it, and a 
 loader prefetches three batches of 16, and so draws 100 to 147. The first step counts as half a *full step*, and marks
 100 to 115 as trained. The next heartbeat reports only those, so if the learner then dies, others get the rest.
 
-The share, and the lease of a map-style dataset (`table` in names), change only between steps. All ranks of a learner
-therefore take the same number of micro-batches, and draw the same positions.
+The share, and the lease of a map-style dataset, change only between steps. All ranks of a learner therefore take the
+same number of micro-batches, and draw the same positions.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ...common.data.corpus import DataReport, Lease
-from ...common.data.job import Job, round_up, table_size
+from ...common.data.job import Job, epoch_positions, round_up
 from ...common.data.plan import Finding, JobShare, JobState, SharedJob
 from ...common.data.ranges import joined, size_of
 from ...common.net.messages import SyncerHeartbeat, Who
@@ -77,7 +77,7 @@ class LearnerProgress:
         job: What this learner's script would do alone.
         sizer: Turns the share into a number of micro-batches, and of rows in each.
         schedule: The assignment that was last passed to assign().
-        table: The leased, drawn and trained positions of a map-style dataset.
+        row_queue: The leased, drawn and trained positions of a map-style dataset.
         shard_queues: The same for shards or a stream: one queue for each loader worker of this rank, or just one.
         report: What this learner has read, for its heartbeats; None as long as the script chooses its own rows.
         is_miscounted: Whether the loader has drawn far more or fewer rows than the job's `batch_size` implies.
@@ -89,7 +89,7 @@ class LearnerProgress:
         self.job = Job()
         self.sizer = BatchSizer()
         self.schedule = ScheduleSnapshot()
-        self.table = RowQueue()
+        self.row_queue = RowQueue()
         self.shard_queues: Sequence[RowQueue] = ()
         self.report: DataReport | None = None
         self.is_miscounted = False
@@ -118,7 +118,7 @@ class LearnerProgress:
             self.schedule = schedule
             self.sizer.follow(schedule.job, schedule.share)
             lease = schedule.lease
-            self.table.assign(lease.ranges[0] if lease and lease.corpus.is_table and lease.ranges else ())
+            self.row_queue.assign(lease.ranges[0] if lease and lease.corpus.is_map_style and lease.ranges else ())
 
     @property
     def has_peers(self) -> bool:
@@ -135,10 +135,10 @@ class LearnerProgress:
                 self._smoothed_learners += (self.schedule.state.learners - self._smoothed_learners) / SMOOTHING_STEPS
             for queue in self.shard_queues:
                 queue.complete(len(queue.drawn))
-            if self.reads_table:
+            if self.reads_map_style:
                 rows_before = round_up(steps_before * self.step_work)
                 self._complete_rows(round_up(self._full_steps * self.step_work) - rows_before)
-                self.report = DataReport(self.table.trained)
+                self.report = DataReport(self.row_queue.trained)
             elif self.report is not None and self.report.drawn:
                 # The report covers all ranks. Update it here, since they may not exchange another after the last step.
                 trained = tuple(joined(sorted([*self.report.trained, *self.report.drawn])))
@@ -150,7 +150,7 @@ class LearnerProgress:
         """The work in one full step: in positions, or in the unit of `SharedJob.total` if the job is shared."""
         if (shared := self.schedule.job) is not None:
             return shared.step_work(shared.epochs_per_step(self.job))
-        return self.table_size * min(self.job.epochs_per_step, 1.0)
+        return self.epoch_positions * min(self.job.epochs_per_step, 1.0)
 
     @property
     def is_exhausted(self) -> bool:
@@ -160,8 +160,8 @@ class LearnerProgress:
             lease = self.schedule.lease
             if share is None:
                 return False
-            if self.reads_table:
-                return lease is not None and lease.is_last and not self.table.untrained
+            if self.reads_map_style:
+                return lease is not None and lease.is_last and not self.row_queue.untrained
             return self._full_steps >= share.last_step - 1e-6
 
     def refine(self, announced: Progress) -> Progress:
@@ -177,8 +177,8 @@ class LearnerProgress:
                 return announced
             if share is None:
                 uncounted = 0.0
-            elif self.reads_table:
-                rows = size_of(self.table.lease) - size_of(self.table.untrained)
+            elif self.reads_map_style:
+                rows = size_of(self.row_queue.lease) - size_of(self.row_queue.untrained)
                 uncounted = math.floor(share.speedup * rows / state.epoch_factor)
             else:
                 own_steps = max(0.0, self._full_steps - share.counted_steps)
@@ -196,15 +196,15 @@ class LearnerProgress:
 
     # --- map-style datasets ------------------------------------------------------------------------------------------
     @property
-    def table_size(self) -> int:
+    def epoch_positions(self) -> int:
         """The positions in an epoch of this learner's dataset, or 0 if the run cannot lease them."""
-        size = table_size(self.job.dataset_size or 0, self.job.epochs_per_step)
+        size = epoch_positions(self.job.dataset_size or 0, self.job.epochs_per_step)
         if size and (shared := self.schedule.job) is not None:
-            return shared.table_size if shared.dataset_size == self.job.dataset_size else 0
+            return shared.epoch_positions if shared.dataset_size == self.job.dataset_size else 0
         return size
 
     @property
-    def reads_table(self) -> bool:
+    def reads_map_style(self) -> bool:
         """Whether a sampler has begun to draw leased positions of a map-style dataset."""
         return self.report is not None and self.report.corpus is None
 
@@ -221,23 +221,23 @@ class LearnerProgress:
             if not follows_epoch:
                 return deque()
             # A loop that fetches one batch ahead begins the next epoch before it trains on the last batch.
-            if len(self.table.drawn) <= 2 * self.step_work:
-                return self.table.drawn
+            if len(self.row_queue.drawn) <= 2 * self.step_work:
+                return self.row_queue.drawn
             has_trained = completed > 0  # otherwise the script has only evaluated on these rows
-            self.is_miscounted |= has_trained and len(self.table.drawn) > MAX_LEFT_OVER * completed
+            self.is_miscounted |= has_trained and len(self.row_queue.drawn) > MAX_LEFT_OVER * completed
             return deque()
 
     def next_position(self, drawn: Drawn) -> int | None:
         """Make `drawn` the queue that steps train on, and peek at its next position; None if the lease is used up."""
         with self.lock:
-            self.table.switch_to(drawn)
-            return self.table.next_position
+            self.row_queue.switch_to(drawn)
+            return self.row_queue.next_position
 
     def draw(self, drawn: Drawn) -> int | None:
         """Like next_position(), but also add the position to `drawn`."""
         with self.lock:
             position = self.next_position(drawn)
-            self.table.draw(None if position is None else (position, position + 1))
+            self.row_queue.draw(None if position is None else (position, position + 1))
             return position
 
     def add_step_rows(self, count: int) -> None:
@@ -248,18 +248,18 @@ class LearnerProgress:
     def complete_all_but(self, prefetched: int) -> None:
         """Declare that the current step completes all drawn positions, except for the newest `prefetched` ones."""
         with self.lock:
-            self._step_rows = max(0, len(self.table.drawn) - prefetched)
+            self._step_rows = max(0, len(self.row_queue.drawn) - prefetched)
 
     def _complete_rows(self, mean_rows: int) -> None:
         """Mark the oldest draws as trained: as many as the sampler has declared for this step, or else `mean_rows`."""
-        available = len(self.table.drawn)
+        available = len(self.row_queue.drawn)
         rows = mean_rows if self._step_rows is None else min(self._step_rows, available)
         self._step_rows = None
         draws = min(rows, available)
         self._epoch_rows += draws
         # A step without any draws still counts in full, because a loop may train on batches that it has cached.
-        self.table.complete(draws, undrawn_rows=self._count_skipped_rows(rows - draws, draws) if draws else rows)
-        self.is_miscounted |= len(self.table.drawn) > MAX_PREFETCH_STEPS * self.step_work
+        self.row_queue.complete(draws, undrawn_rows=self._count_skipped_rows(rows - draws, draws) if draws else rows)
+        self.is_miscounted |= len(self.row_queue.drawn) > MAX_PREFETCH_STEPS * self.step_work
 
     def _count_skipped_rows(self, missing: int, drawn: int) -> int:
         """Return how many rows count as trained without being drawn, if a step lacks `missing` of its declared rows.

@@ -5,9 +5,9 @@ a learner if the dataset is map-style, and otherwise one loader worker of one ra
 positions that it reads next: typically a minute of its work, and less near the end, so that all finish together. A
 position is *unread* until a step has trained on it, and *free* if it is unread and no reader holds it.
 
-With random access (a map-style dataset, `table` in names), a reader takes the lowest free positions. Example: the job's
-last 900 rows are all leased to a, which reads 10 per second. Then b joins, which reads 20. Together they need 30 s, so
-b should hold 600 rows. Since none are free, it takes them from the end of a's lease.
+In a map-style dataset, a reader takes the lowest free positions. Example: the job's last 900 rows are all leased to a,
+which reads 10 per second. Then b joins, which reads 20. Together they need 30 s, so b should hold 600 rows. Since none
+are free, it takes them from the end of a's lease.
 
 With sequential access (shards and streams), reaching a row means reading its shard from the start. A reader therefore
 takes a whole shard that nobody else is in. If the pass has none left, readers share a shard in alternating pieces, and
@@ -158,7 +158,7 @@ class Allocator:
     def mark_done(self, trained: Iterable[Range]) -> int:
         """Mark these ranges as trained. Return how many of their rows were unread; always 0 with sequential access."""
         done = joined(sorted(trained))
-        if self.corpus.is_table:
+        if self.corpus.is_map_style:
             # Readers work through each range from its start. Ignoring other positions means that a false report cannot
             # split the ranges into ever more pieces.
             self._update_free()
@@ -171,7 +171,7 @@ class Allocator:
         has_open_end = bool(unread) and unread[-1][1] - unread[-1][0] > MAX_POSITION // 2
         self.unread = unread[-MAX_UNREAD_RANGES:] if has_open_end else [(0, MAX_POSITION)]
         self._revoke(new)
-        if not self.corpus.is_table:
+        if not self.corpus.is_map_style:
             return 0  # its readers count their rows, because a range does not tell where a shard has ended
         repeated = without(new, [(0, self.corpus.pass_end(0))])
         self.counts = ReadCounts.total(self.counts, ReadCounts(size_of(new), size_of(repeated)))
@@ -187,7 +187,7 @@ class Allocator:
         speed = math.fsum(reader.speed for reader in self.readers)
         if not speed:
             return False
-        if self.corpus.is_table:
+        if self.corpus.is_map_style:
             seconds_left = run_seconds if self.rows_left is None else self.rows_left / speed
             return self._refill_random_access(lease_seconds, seconds_left)
         pass_seconds = self.unread_rows(before=self.corpus.pass_end(self.unread[0][0])) / speed
@@ -382,7 +382,7 @@ class Allocator:
         drawn = [positions for rate in rates for positions in rate.drawn]
         drawn = without(drawn, [(MAX_POSITION // 2, MAX_POSITION)])  # a false report must not claim everything
         self._free = without(self.unread, [*self._leased(), *drawn, *self._beyond_job()])
-        if not self.corpus.is_table:
+        if not self.corpus.is_map_style:
             self._occupancy = Counter(shard for reader in self.readers for shard in self._shards_of(reader))
 
     def _revoke(self, removed: Sequence[Range]) -> None:
@@ -422,7 +422,7 @@ class Allocator:
 
     def to_record(self) -> SavedAllocator:
         # The leases of shards are not kept, because the readers' cursors tell the next syncer where they are.
-        holders = self.learners if self.corpus.is_table else {}
+        holders = self.learners if self.corpus.is_map_style else {}
         leases = tuple(SavedLease(who=who, ranges=tuple(reader.ranges)) for who, (reader,) in holders.items())
         return SavedAllocator(corpus=self.corpus, unread=tuple(self.unread), counts=self.counts, leases=leases)
 

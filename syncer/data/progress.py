@@ -80,7 +80,7 @@ class JobProgress:
     @classmethod
     def starting_at(cls, start: Fraction, job: SharedJob) -> JobProgress:
         """Return the progress of a job of which a script's checkpoint has completed the part `start`."""
-        done = math.floor(start * job.total) if job.table_size else float(start * job.total)
+        done = math.floor(start * job.total) if job.epoch_positions else float(start * job.total)
         passes = float(start) * job.epochs
         return cls(job=job, done=done, remaining=job.total - done, passes=passes)
 
@@ -100,7 +100,7 @@ class JobProgress:
         return max(0.0, self.job.total - self._whole_rows(self.remaining / self.epoch_factor))
 
     def _whole_rows(self, work: float) -> float:
-        return round_up(work) if self.job.table_size else work
+        return round_up(work) if self.job.epoch_positions else work
 
     def global_step(self, run_steps: int) -> int:
         """Return the global step, which reaches `run_steps` only with the last of the work."""

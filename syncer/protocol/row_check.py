@@ -43,7 +43,7 @@ class RowCheck:
     def check(self, member: Member, sample: RowSample, members: Membership, *, shares_job: bool) -> Difference | None:
         """Return how a learner's rows differ from the run's, or None if no difference is visible.
 
-        A learner is refused only if the difference is certain to do harm: both datasets are stored tables, and
+        A learner is refused only if the difference is certain to do harm: both datasets hold stored rows, and
         either only their labels differ, or their rows are unrelated although the run divides them by index.
         """
         reference = self.reference = self.reference or sample
@@ -54,8 +54,8 @@ class RowCheck:
             self.holders = [each.who for each in (*peers, member)]
             return None
         is_relabeled = bool(matching) and all("label" in name for name in differing)
-        are_tables = sample.is_stored and reference.is_stored and sample.rows == reference.rows
-        is_certain = are_tables and (is_relabeled or (shares_job and not matching))
+        are_stored = sample.is_stored and reference.is_stored and sample.rows == reference.rows
+        is_certain = are_stored and (is_relabeled or (shares_job and not matching))
         other = peers[0].name if peers else self.holders[0][0]
         names = member.name, "its previous process" if other == member.name else other
         is_other_split = not (matching and differing[0].startswith("row"))  # a sample lists any indices first

@@ -1,8 +1,8 @@
 """Turns the learners' heartbeats into their assignments: how much each trains, and on which rows. No I/O.
 
 The *job* is the training that the first learner's script would do alone. A learner's *share* of it is a fraction of the
-batch, and a last step. A *corpus* is the data that a learner reads: a map-style dataset (`table` in names), shards or a
-stream. Its rows are numbered by *positions*, and a learner's *lease* is the ranges of positions that it reads next.
+batch, and a last step. A *corpus* is the data that a learner reads: a map-style dataset, shards or a stream. Its rows
+are numbered by *positions*, and a learner's *lease* is the ranges of positions that it reads next.
 
 Example: a job's step has 4 micro-batches of 8 rows. Learner a trains on 24 rows per second, and b on 8. Their shares
 are 3/4 and 1/4 of the batch, so both take one step per second. Leases last for 128 steps: 3,072 rows for a, and 1,024
@@ -25,7 +25,7 @@ from msgspec import field
 
 from ...common.config import HEARTBEAT_SECONDS
 from ...common.data.corpus import MAX_READERS, Corpus, DataReport, LearnerAssignment, Lease, ReadCounts
-from ...common.data.job import table_size
+from ...common.data.job import epoch_positions
 from ...common.data.plan import JobShare, RowLimit, SharedJob
 from ...common.data.ranges import Range
 from ...common.net.messages import Who
@@ -111,8 +111,8 @@ class WorkScheduler:
         self.progress = JobProgress.starting_at(start, job)
         self._initial_learners = learners
         self._site = site
-        if job.table_size:
-            corpus = _map_style_corpus(site, job.table_size)
+        if job.epoch_positions:
+            corpus = _map_style_corpus(site, job.epoch_positions)
             self.allocators[corpus.key] = Allocator(corpus, first_position=int(self.progress.done))
 
     @property
@@ -127,7 +127,7 @@ class WorkScheduler:
     @property
     def streams(self) -> list[Allocator]:
         """The allocators of all corpora other than map-style datasets."""
-        return [allocator for allocator in self.allocators.values() if not allocator.corpus.is_table]
+        return [allocator for allocator in self.allocators.values() if not allocator.corpus.is_map_style]
 
     def has_job_data(self, member: Member) -> bool:
         """Whether a learner trains on the data of the shared job, as far as its size and its hash tell."""
@@ -192,7 +192,7 @@ class WorkScheduler:
     @property
     def _job_allocator(self) -> Allocator | None:
         """The allocator of the shared job's map-style dataset, if there is one."""
-        size = self.progress.job.table_size if self.progress else 0
+        size = self.progress.job.epoch_positions if self.progress else 0
         return self.allocators[_map_style_corpus(self._site, size).key] if size else None
 
     def _corpus_of(self, member: Member) -> Corpus | None:
@@ -204,7 +204,7 @@ class WorkScheduler:
         if report is not None and report.corpus is not None:
             return report.corpus
         chooses_own_rows = report is None and member.local_steps > 0
-        size = table_size(member.dataset_size, member.epochs_per_step)
+        size = epoch_positions(member.dataset_size, member.epochs_per_step)
         if chooses_own_rows or not size or member.site.startswith(PRIVATE_SITE):
             return None
         if self.progress is None:
@@ -251,8 +251,8 @@ class WorkScheduler:
         worker.counted_steps += new_steps
         is_ready = member.is_idle or (worker.report is not None and worker.report.is_waiting)
         has_advanced = new_steps > 0 or is_ready
-        reads_table = worker.corpus is not None and worker.corpus.is_table
-        if worker.corpus is not None and reads_table and held_rows:
+        reads_map_style = worker.corpus is not None and worker.corpus.is_map_style
+        if worker.corpus is not None and reads_map_style and held_rows:
             done_rows = held_rows - self.allocators[worker.corpus.key].leased_rows(member.who)
             # Require half a step's rows, so that reporting a row now and then cannot keep a lease from expiring.
             has_advanced = 2 * done_rows >= self._rows_per_step(member, worker.corpus)
@@ -266,7 +266,7 @@ class WorkScheduler:
             progress.passes += work * progress.job.epochs / progress.job.total
         # A learner that has only missed a few heartbeats still gets its work merged.
         had_share = worker.share is not None or (now - worker.share_at < EXPIRY_SECONDS and not worker.is_suspended)
-        if had_share and not reads_table:
+        if had_share and not reads_map_style:
             progress.credit(work)
 
     # --- assigning ---------------------------------------------------------------------------------------------------
@@ -331,7 +331,7 @@ class WorkScheduler:
                 rows = self._rows_per_step(member, allocator.corpus)
                 rate = ReadRate(rows, _step_seconds(member, untimed_step_seconds), member.who in preferred)
                 report = self._workers[member.who].report
-                if report is not None and not allocator.corpus.is_table:
+                if report is not None and not allocator.corpus.is_map_style:
                     # A learner that exceeds MAX_READERS gets a lease for no readers, and then raises LimitReached.
                     cursors = report.cursors if len(report.cursors) <= readers_left else ()
                     readers_left -= len(cursors)
@@ -398,9 +398,9 @@ class WorkScheduler:
             worker.share_at = now
             # Announce a new share at once, and also more steps for a learner that has stopped after its last one.
             before = previous[member.who]
-            reads_table = worker.corpus is not None and worker.corpus.is_table
+            reads_map_style = worker.corpus is not None and worker.corpus.is_map_style
             has_more_steps = before is not None and worker.share.last_step > before.last_step
-            is_resumed = member.is_idle and not reads_table and has_more_steps
+            is_resumed = member.is_idle and not reads_map_style and has_more_steps
             self.refills += before is None or is_resumed
 
     def _forget_unused_corpora(self) -> None:
@@ -440,12 +440,12 @@ class WorkScheduler:
     def continue_streams(self, saved: SavedSchedule) -> None:
         """Continue shards and streams where another run stopped (--init). Map-style datasets start afresh."""
         allocators = map(Allocator.from_record, saved.allocators)
-        self.allocators |= {stream.corpus.key: stream for stream in allocators if not stream.corpus.is_table}
+        self.allocators |= {stream.corpus.key: stream for stream in allocators if not stream.corpus.is_map_style}
 
 
 def _map_style_corpus(site: str, size: int) -> Corpus:
     """Describe a map-style dataset. Its key is negative, so that no learner can report a stream with the same one."""
-    return Corpus(key=-1 - zlib.crc32(f"{site}/{size}".encode()), shard_rows=size, is_table=True)
+    return Corpus(key=-1 - zlib.crc32(f"{site}/{size}".encode()), shard_rows=size, is_map_style=True)
 
 
 def _step_seconds(member: Member, untimed_step_seconds: float) -> float:

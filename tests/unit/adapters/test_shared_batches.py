@@ -65,7 +65,7 @@ def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
     """Return the batches that a learner trains on until it has completed its positions."""
     work, batches = LearnerProgress(), []
     work.declare(Job(steps=26, epochs=2, dataset_size=ROWS))
-    lease = Lease(Corpus(key=-1, shard_rows=ROWS, is_table=True), (ranges,), is_last=True)
+    lease = Lease(Corpus(key=-1, shard_rows=ROWS, is_map_style=True), (ranges,), is_last=True)
     work.assign(
         ScheduleSnapshot(SharedJob.of(work.job, "batch", RowLimit()), JobState(0, 2, 1), JobShare(2, 0.5, 0, 13), lease)
     )
@@ -79,7 +79,7 @@ def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
             work.count_step()
             if work.is_exhausted:
                 break
-    assert (work.table.trained, work.is_miscounted) == (ranges, False)
+    assert (work.row_queue.trained, work.is_miscounted) == (ranges, False)
     return batches
 
 

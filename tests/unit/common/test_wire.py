@@ -91,12 +91,12 @@ AMOUNTS = st.floats(0, MAX_COUNT)
 STREAMS = st.builds(
     Corpus, COUNTS, st.integers(1, MAX_SHARDS), COUNTS, st.just(False), INCARNATIONS, tuples(AMOUNTS), COUNTS
 )
-TABLES = st.builds(
+MAP_STYLE = st.builds(
     Corpus, st.integers(-(2**32), -1), st.just(1), INCARNATIONS, st.just(True), st.just(1), st.just(()), COUNTS
 )
 JOB_SHARES = st.builds(JobShare, st.floats(1, 1e4), st.floats(0, 1), AMOUNTS, AMOUNTS, st.booleans())
 ROW_LIMITS = st.builds(RowLimit, fraction=st.floats(1e-6, 1), reason=st.sampled_from(list(LIMIT_REASONS)))
-LEASES = st.builds(Lease, STREAMS | TABLES, tuples(RANGES, 2), *[st.booleans()] * 3, COUNTS, INCARNATIONS)
+LEASES = st.builds(Lease, STREAMS | MAP_STYLE, tuples(RANGES, 2), *[st.booleans()] * 3, COUNTS, INCARNATIONS)
 READ_COUNTS = st.builds(ReadCounts, COUNTS, COUNTS, COUNTS, COUNTS)
 REPORTS = st.builds(
     DataReport, RANGES, st.none() | STREAMS, RANGES, tuples(st.none() | COUNTS), READ_COUNTS, st.booleans()
@@ -332,7 +332,7 @@ def test_every_field_of_every_message_declares_its_limits() -> None:
     ],
 )
 def test_an_invalid_value_is_malformed_at_any_depth(kind: Any, values: dict[str, Any]) -> None:
-    with pytest.raises(Malformed, match=r"printable|regex|empty|tables|probes|the job's"):
+    with pytest.raises(Malformed, match=r"printable|regex|empty|map-style|probes|the job's"):
         parse(values, kind, "field")
 
 
@@ -629,8 +629,8 @@ def test_the_largest_heartbeat_and_update_of_the_most_learners_and_requests_can_
         contributors=tuple(names),
         deferred=tuple(name for name, _ in names),
     )
-    table = Corpus(key=-(2**32), shard_rows=MAX_COUNT, is_table=True)
-    lease = Lease(table, (((MAX_COUNT - 1, MAX_COUNT),) * LEASED_RANGES,), reserve=MAX_COUNT, readers=learners)
+    corpus = Corpus(key=-(2**32), shard_rows=MAX_COUNT, is_map_style=True)
+    lease = Lease(corpus, (((MAX_COUNT - 1, MAX_COUNT),) * LEASED_RANGES,), reserve=MAX_COUNT, readers=learners)
     heartbeat = SyncerHeartbeat(
         assignments=tuple(LearnerAssignment(*who, JobShare(1.5, 0.5, 0.5, 0.5), lease) for who in names),
         run="r" * 40,

@@ -65,12 +65,12 @@ def test_steps_span_the_passes_of_a_stream_until_the_job_or_the_data_ends() -> N
     assert steps_alone(iter(range(4)), job) == [[0, 1, 2], [3]]
 
 
-def test_an_epoch_of_a_table_ends_with_a_short_step() -> None:
-    table: Any = range(10)
+def test_an_epoch_of_a_map_style_dataset_ends_with_a_short_step() -> None:
+    dataset: Any = range(10)
     job = Job(epochs=2, dataset_size=10, batch_size=4, accumulation=2)
-    assert list(map(len, steps_alone(DataLoader(table, 2), job))) == [2, 2, 1] * 2
+    assert list(map(len, steps_alone(DataLoader(dataset, 2), job))) == [2, 2, 1] * 2
     with pytest.raises(SettingError, match="epochs"):
-        steps_alone(DataLoader(table, 2), job, max_passes=1)
+        steps_alone(DataLoader(dataset, 2), job, max_passes=1)
 
 
 def test_a_stream_continues_after_the_batches_of_a_checkpoint() -> None:

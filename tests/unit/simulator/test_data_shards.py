@@ -322,8 +322,8 @@ def test_a_limit_on_the_passes_prevents_extra_ones_that_would_cut_the_schedule(l
 @pytest.mark.parametrize(("drawn_rows", "declared_rows"), [(100, 100), (1200, 1200), (100, 400)])
 def test_a_sampler_of_another_length_needs_that_length_in_the_job(drawn_rows: int, declared_rows: int) -> None:
     def train(me: Learner) -> None:
-        table: Any = range(400)
-        for _ in me.session.steps(DataLoader(table, 4, sampler=RandomSampler(table, num_samples=drawn_rows))):
+        dataset: Any = range(400)
+        for _ in me.session.steps(DataLoader(dataset, 4, sampler=RandomSampler(dataset, num_samples=drawn_rows))):
             me.spend(0.1)
             me.session.step(4)
 

@@ -241,7 +241,7 @@ def test_a_loop_without_the_sampler_is_credited_with_its_steps() -> None:
     assert [each.session.local_steps for each in team] == pytest.approx([50, 50], abs=2)
 
 
-def test_a_table_is_divided_even_if_each_learner_takes_all_steps() -> None:
+def test_a_map_style_dataset_is_divided_even_if_each_learner_takes_all_steps() -> None:
     script = Script(Run(2, steps=100), rows=1200)
     script.run.finish(*map(script.add, "ab"))
     assert len(script.seen) == pytest.approx(2 * 100 * 4, abs=8)

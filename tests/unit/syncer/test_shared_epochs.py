@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from decoupled_diloco.common.data.corpus import DataReport
-from decoupled_diloco.common.data.job import table_size
+from decoupled_diloco.common.data.job import epoch_positions
 from decoupled_diloco.common.data.plan import SharedJob
 from decoupled_diloco.common.data.ranges import Range, split
 from decoupled_diloco.common.net import frames
@@ -17,7 +17,7 @@ from decoupled_diloco.syncer.rounds.rounds import Rounds
 from records import reread
 from rounds_driver import SIZES, RoundsDriver, Worker, driven
 
-JOB = SharedJob(steps=10_000, dataset_size=100_000, table_size=100_000)
+JOB = SharedJob(steps=10_000, dataset_size=100_000, epoch_positions=100_000)
 
 
 def started(initial_learners: int = 1) -> tuple[RoundsDriver, Worker]:
@@ -58,8 +58,9 @@ def test_absurd_speeds_and_rows_beyond_the_end_do_not_count(
 
     shared = driver.rounds.shared
     assert shared is not None
-    # Without a table, a learner is credited with the steps that it claims (see simulator/test_false_progress.py).
-    limit = 10 if table_size(JOB.dataset_size, epochs_per_step) else JOB.steps
+    # Without a map-style dataset, a learner is credited with the steps that it claims (see
+    # simulator/test_false_progress.py).
+    limit = 10 if epoch_positions(JOB.dataset_size, epochs_per_step) else JOB.steps
     assert 0 < shared.global_step(JOB.steps) <= driver.rounds.clock.t <= limit
     heartbeat = SyncerHeartbeat(run="run", term=1, state="running", t=0, steps=1, step_seconds=0, syncer=1)
     heartbeat = replace(

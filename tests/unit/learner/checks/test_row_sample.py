@@ -34,14 +34,14 @@ class Computed(Dataset[Any]):
         return self.row(index)
 
 
-def table(row: Callable[[int], Any]) -> list[Any]:
+def stored(row: Callable[[int], Any]) -> list[Any]:
     return [row(index) for index in range(ROWS)]
 
 
 def split(dataset: Any, seed: int) -> Any:
     """Return a random permutation of the rows that, unlike a Subset, does not expose its indices."""
     indices = random.Random(seed).sample(range(ROWS), ROWS)
-    return (Computed if isinstance(dataset, Computed) else table)(lambda index: dataset[indices[index]])
+    return (Computed if isinstance(dataset, Computed) else stored)(lambda index: dataset[indices[index]])
 
 
 def refusals(dataset: Callable[[int], Any], names: tuple[str, str] = ("a", "b"), *, epochs: bool = True) -> Any:
@@ -59,19 +59,19 @@ HARMLESS: dict[str, Callable[[int], Any]] = {
     "a seeded split": lambda _: split(TensorDataset(IDS, LABELS), 0),
     "noise": lambda _: Computed(lambda i: (FLOATS[i] + torch.randn(64), LABELS[i])),
     "a private generator": lambda _: Computed(lambda i: (random.SystemRandom().sample(range(50), 8), LABELS[i])),
-    "paths": lambda n: table(lambda i: {"file": (f"{i}.png", f"/my data/{i}.png")[n], "dir": f"C:\\{n}", "y": i}),
-    "a date in the template": lambda n: table(lambda i: [*range(20), 900 + n, *IDS[i].tolist() * 2] + [0] * 99),
+    "paths": lambda n: stored(lambda i: {"file": (f"{i}.png", f"/my data/{i}.png")[n], "dir": f"C:\\{n}", "y": i}),
+    "a date in the template": lambda n: stored(lambda i: [*range(20), 900 + n, *IDS[i].tolist() * 2] + [0] * 99),
     "half precision": lambda n: TensorDataset(FLOATS.bfloat16() if n else FLOATS, FLOATS[:, 0] * 1e-9 * (-1) ** n),
-    "another decoder": lambda n: table(lambda i: PIXELS[i] + n * (PIXELS[i] % 2)),
+    "another decoder": lambda n: stored(lambda i: PIXELS[i] + n * (PIXELS[i] % 2)),
     "another integer type": lambda n: TensorDataset(IDS.int() if n else IDS),
 }
 CERTAIN: dict[str, Callable[[int], Any]] = {
     "tokens": lambda n: split(TensorDataset(IDS, torch.ones(ROWS), LABELS), n),
-    "markup": lambda n: split(table(lambda i: f"Put {i} + 1/2 between <a> and </a>"), n),
-    "prices": lambda n: split(table(lambda i: 1000.0 * i), n),
+    "markup": lambda n: split(stored(lambda i: f"Put {i} + 1/2 between <a> and </a>"), n),
+    "prices": lambda n: split(stored(lambda i: 1000.0 * i), n),
     "floats": lambda n: split(TensorDataset(FLOATS), n),
-    "chats": lambda n: split(table(lambda i: {"messages": [{"role": "user", "content": f"question {i}"}]}), n),
-    "two swapped labels": lambda n: table(lambda i: {"ids": IDS[i], "labels": (n, 1 - n, 2, 3)[i % 4]}),
+    "chats": lambda n: split(stored(lambda i: {"messages": [{"role": "user", "content": f"question {i}"}]}), n),
+    "two swapped labels": lambda n: stored(lambda i: {"ids": IDS[i], "labels": (n, 1 - n, 2, 3)[i % 4]}),
 }
 UNCERTAIN: dict[str, Callable[[int], Any]] = {
     "a split of augmented rows": lambda n: split(Computed(lambda i: (torch.randn(4), LABELS[i])), n),
