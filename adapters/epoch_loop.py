@@ -279,7 +279,7 @@ class _RunLoop(EpochLoop):
         self._may_train = False
         """Whether the current epoch has not had an optimizer step yet, so that the next pass may be its training."""
         self._pass: object | None = None
-        """Identifies the pass that is in progress. Between passes, the session has lent weights to the script."""
+        """Identifies the pass that is in progress. Between passes, the weights for evaluation are swapped in."""
         self._step = _Step(deque())
         self._unchecked_steps: float = CHECKED_STEPS
         """How many more steps may differ from the declared accumulation; infinite once one has matched it."""
@@ -306,7 +306,7 @@ class _RunLoop(EpochLoop):
         with ExitStack() as block:
             if self._training.active and self._pass is not None:
                 block.enter_context(self.session.global_weights())
-            elif self._training.active and not weights.is_global:  # a session lends one set of weights at a time
+            elif self._training.active and not weights.is_global:  # swaps of the weights cannot be nested
                 self._swap.close()
                 block.callback(self._swap.enter_context, weights.for_evaluation())
                 block.enter_context(self.session.global_weights())

@@ -21,14 +21,14 @@ MAX_UNMERGED = 0.5
 
 
 class EvaluationWeights:
-    """Lends a script the global weights if they are fresh, and otherwise its local ones. All ranks decide alike."""
+    """Temporarily swaps in the global weights, unless they are stale. All ranks decide alike."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._evaluated_at = 0
         """The learner's step count at the latest evaluation."""
         self._is_global = True
-        self._has_lent_local = False
+        self._has_used_local = False
 
     @property
     def is_global(self) -> bool:
@@ -40,8 +40,8 @@ class EvaluationWeights:
         if new_steps := self._session.local_steps - self._evaluated_at:
             self._evaluated_at += new_steps
             self._is_global = self._prefers_global(new_steps)
-            if not (self._is_global or self._has_lent_local):
-                self._has_lent_local = True
+            if not (self._is_global or self._has_used_local):
+                self._has_used_local = True
                 self._report_local()
         return self.for_checkpoint()
 
@@ -50,7 +50,7 @@ class EvaluationWeights:
 
         A best checkpoint must hold the weights that earned its score.
         """
-        return self._session.adapter.lend_weights(is_global=self.is_global)
+        return self._session.adapter.swap_in_weights(is_global=self.is_global)
 
     def _prefers_global(self, new_steps: int) -> bool:
         adapter = self._session.adapter
@@ -58,7 +58,7 @@ class EvaluationWeights:
             return adapter.unmerged_steps < MAX_UNMERGED * new_steps
         # On a private site's own data, local weights can score better than any global ones, so going back to those
         # would look like a plateau too. A site therefore switches only if nothing new is merged, and then for good.
-        return adapter.unmerged_steps < new_steps and not self._has_lent_local
+        return adapter.unmerged_steps < new_steps and not self._has_used_local
 
     def _report_local(self) -> None:
         if self._session.adapter.shares_data:

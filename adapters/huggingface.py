@@ -159,7 +159,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "_run_epoch": self._run_epochs,
             "get_batch_samples": self._fetch,
             "training_step": self._add_loss,
-            "_maybe_log_save_evaluate": self._with_lent_weights,
+            "_maybe_log_save_evaluate": self._with_evaluation_weights,
             "_finalize_training": self._finalize,
         }
 
@@ -575,7 +575,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer.control.should_epoch_stop |= not self._batches
         return self._batches, items
 
-    def _with_lent_weights(self, log_save_evaluate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def _with_evaluation_weights(self, log_save_evaluate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         control = self._trainer.control
         if self.session.preempted:
             control.should_evaluate = False

@@ -117,8 +117,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         """Whether the last fit() trained until the end of the run."""
         check_options(join, options)
         self._options = options | {"address": address, "stop_run": stop_run, "share_rows": share_rows}
-        self._lent_weights = ExitStack()
-        """Holds the context that lends the weights to a validation. Closing it restores the local weights."""
+        self._weight_swap = ExitStack()
+        """Holds the context that swaps in the weights for a validation. Closing it restores the local weights."""
         self._resuming = ExitStack()
         """Undoes the patches that let fit() resume from a checkpoint beyond its limits, once training begins."""
         self._data_lock = ExitStack()
@@ -296,11 +296,11 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self.session is not None and self._training.active:
-            self._lent_weights.enter_context(self._training.weights.for_evaluation())
+            self._weight_swap.enter_context(self._training.weights.for_evaluation())
             self._is_validating = True
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._lent_weights.close()
+        self._weight_swap.close()
         if self.session is not None:  # unlike callback_metrics, these exclude the training metrics
             self._training.log(trainer._logger_connector.metrics["callback"])  # noqa: SLF001
         if self._is_validating:
@@ -569,7 +569,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def _leave(self, error: BaseException | None) -> None:
         self._resuming.close()
         self._data_lock.close()
-        self._lent_weights.close()
+        self._weight_swap.close()
         self._is_validating = False
         if self.session is not None:
             self._training.close(error)

@@ -31,8 +31,8 @@ class AdapterInterface:
         feed: Divides the training data among the learners.
         warnings: Sends warnings to the log and to the run's summary.
         shares_data: Whether this learner has the same data as the others.
-        lend_weights: `lend_weights(is_global=True)` is Session.global_weights(). With False, the model keeps its local
-            weights, but the block's time and its changes to the weights do not count either.
+        swap_in_weights: `swap_in_weights(is_global=True)` is Session.global_weights(). With False, the model keeps
+            its local weights, but the block's time and its changes to the weights do not count either.
     """
 
     def __init__(
@@ -46,14 +46,14 @@ class AdapterInterface:
         exchange: ModelExchange,
         boundaries: BoundaryHandler,
         local_state: LocalState,
-        lend_weights: Callable[..., AbstractContextManager[object]],
+        swap_in_weights: Callable[..., AbstractContextManager[object]],
     ) -> None:
         self.settings = settings
         self.incarnation = link.me.incarnation
         self.feed = feed
         self.warnings: ModelWarnings = checks.warnings
         self.shares_data = link.me.shares_data
-        self.lend_weights = lend_weights
+        self.swap_in_weights = swap_in_weights
         self._link = link
         self._checks = checks
         self._job_check = job_check

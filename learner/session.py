@@ -354,9 +354,9 @@ class Session:
         self._checkpoint_step = joined.t
         """The global step at which should_checkpoint() last returned True."""
         self._evaluated: tuple[int, tuple[int, ...]] | None = None
-        """The step and versions that were last lent to the script, for log() to report. None after the next step."""
+        """The step and versions that were last swapped in, for log() to report. None after the next step."""
         self._swapped: tuple[list[Tensor], list[Tensor]] | None = None
-        """While weights are lent: the saved local parameters, and the public vectors that replace them, if any."""
+        """During a swap: the saved local parameters, and the public vectors that replace them, if any."""
 
         # The adoption check compares the weights from before and after this block. Other checks start after it.
         adoption = AdoptionCheck(max(local_model.sources(joined.plan.fragments[0]), key=Tensor.numel))
@@ -413,7 +413,7 @@ class Session:
             exchange=self._exchange,
             boundaries=self._boundaries,
             local_state=self._local_state,
-            lend_weights=self._lend_weights,
+            swap_in_weights=self._swap_in_weights,
         )
         if group is not None:
             on_inputs_exhausted(self, group, Session._mirror_steps)
@@ -860,10 +860,10 @@ class Session:
         Raises:
             DilocoError: The call is nested, follows close(), or comes from a different process or thread.
         """
-        return self._lend_weights(is_global=True)
+        return self._swap_in_weights(is_global=True)
 
     @contextmanager
-    def _lend_weights(self, *, is_global: bool) -> Iterator[tuple[int, ...]]:
+    def _swap_in_weights(self, *, is_global: bool) -> Iterator[tuple[int, ...]]:
         """Like global_weights(). Unless `is_global`, the model keeps its local weights, which have no versions."""
         self._guard.check_may_swap()
         local_model = self._exchange.local_model
@@ -1054,4 +1054,4 @@ def _is_clean_exit(error: BaseException) -> bool:
         return False
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     methods = {frame.f_code.co_name for frame in frames if frame.f_globals is globals()}
-    return methods <= {"_lend_weights"} and not includes_signal_handler(frames)
+    return methods <= {"_swap_in_weights"} and not includes_signal_handler(frames)
