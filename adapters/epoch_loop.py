@@ -51,7 +51,7 @@ CHECKED_STEPS = 8
 """One of this many first steps must have the declared accumulation. Others may differ, as after a skipped step."""
 CATCH_UP_STEPS = 50
 """A learner that is ahead sizes its batches for the run to catch up within an epoch, or this many steps if more."""
-SPARE_STEPS = 2
+SLACK_STEPS = 2
 """It aims to have this many steps left when the job is done, because shares are rounded and reports are late."""
 NEGLIGIBLE_FRACTION = 0.01
 PEERS_FRACTION = 0.1
@@ -369,7 +369,7 @@ class _RunLoop(EpochLoop):
         if self._index == len(self._numbers) - 1:
             is_last_own_step = 0 <= own_step - script_steps < 1
             may_leave = PEERS_FRACTION if self._training.feed.work.has_peers else NEGLIGIBLE_FRACTION
-            return is_last_own_step and script_steps - run_step <= max(SPARE_STEPS, may_leave * script_steps)
+            return is_last_own_step and script_steps - run_step <= max(SLACK_STEPS, may_leave * script_steps)
         is_run_stretched = not self.session.adapter.shares_job and self.session.progress.steps > script_steps
         if batches >= self._epoch_batches and not is_run_stretched:
             return True
@@ -385,7 +385,7 @@ class _RunLoop(EpochLoop):
     def _scale_rows(self, batches: int) -> None:
         """Enlarge the next batches if this learner is ahead of the run: by a tenth if by 10 of the next 100 steps."""
         own_step = self._own_step(batches)
-        lead = own_step + SPARE_STEPS - self._training.script_step
+        lead = own_step + SLACK_STEPS - self._training.script_step
         horizon = min(max(CATCH_UP_STEPS, self._steps_per_epoch), self._training.script_steps - own_step)
         self._training.sizer.row_scale = 1 + max(0.0, lead) / max(1.0, horizon)
 

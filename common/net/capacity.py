@@ -8,7 +8,7 @@ from ..config import RunSettings
 from ..units import bit_rate, size
 
 HEADROOM = 2.0
-"""Desired ratio of a downlink's rate to the update traffic. The spare half is for fetching the model."""
+"""Desired ratio of a downlink's rate to the update traffic. The other half is for fetching the model."""
 UPLINK_HEADROOM = 1.25
 """Desired ratio of an uplink's rate to the delta traffic, so that deltas take at most 80% of it."""
 LOW_MERGED_SHARE = 0.5

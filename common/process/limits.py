@@ -21,7 +21,7 @@ except ImportError:  # Windows has no such limits
 from ..errors import LimitReached
 from ..files import nearest_existing
 
-SPARE_FILES = 8
+RESERVED_FILES = 8
 """Descriptors reserved for other uses: a log file, a tape, a host name lookup, a late import."""
 NO_THREAD = "can't start new thread"
 """The message of Python's RuntimeError when a thread cannot be started. It has no type or errno of its own."""
@@ -85,7 +85,7 @@ def _read_limit(group: Path, *files: str) -> list[int]:
 
 def check_room(who: str, *, files: int, threads: int) -> None:
     """Raise LimitReached, naming the limit, unless this process can open `files` files and start `threads` threads."""
-    files += SPARE_FILES
+    files += RESERVED_FILES
     opened: list[int] = []
     try:
         while len(opened) < files:

@@ -62,7 +62,7 @@ class SharedBatches:
         self._pending: deque[int] = deque()
         """The number of positions in each batch that the loader has read, but no step has trained on."""
         self._trained_batches = 0
-        self._spare_blocks = 0
+        self._filler_blocks = 0
         self._epoch = 0
 
     def __getattr__(self, name: str) -> Any:
@@ -110,7 +110,7 @@ class SharedBatches:
             indices += starting
             count += 1
         while len(indices) < rows:
-            indices += self._spare_block()[0][: rows - len(indices)]
+            indices += self._filler_block()[0][: rows - len(indices)]
         return indices, count
 
     def _leased_batches(self) -> Iterator[Any]:
@@ -134,7 +134,7 @@ class SharedBatches:
             self._work.draw(drawn)
             batches = batches or starting
             count = count + 1
-        return batches or self._spare_block(), count
+        return batches or self._filler_block(), count
 
     def _starting_at(self, position: int) -> list[Any]:
         """Return the batches of the blocks that start at a position: usually none, and several if rows are repeated."""
@@ -148,11 +148,11 @@ class SharedBatches:
         stop = blocks if index == self._positions - 1 else index * blocks // self._positions + 1
         return items[first * block : stop * block]
 
-    def _spare_block(self) -> list[Any]:
+    def _filler_block(self) -> list[Any]:
         """Return a random block for a learner without positions, so that it never waits. Its ranks pick the same."""
-        self._spare_blocks += 1
+        self._filler_blocks += 1
         batches = self._batches(self._epoch)
-        generator = random.Random(f"{self._work.row_queue.trained} {self._spare_blocks}")
+        generator = random.Random(f"{self._work.row_queue.trained} {self._filler_blocks}")
         start = generator.randrange(len(batches) // self._block) * self._block
         return batches[start : start + self._block]
 

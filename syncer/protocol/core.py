@@ -401,7 +401,7 @@ class SyncerCore:
         member = self.rounds.members.get(message.who)
         if member is None:
             raise Malformed("stranger", "not a member")
-        if member.name in self.rounds.scheduler.spared:
+        if member.name in self.rounds.scheduler.unassigned:
             message = replace(message, row_counts=())  # it is meant to repeat the others' rows
         values, dropped, rejection = self.status.on_metrics(message, self.settings.steps, now) or MetricsResult()
         if rejection is not None:

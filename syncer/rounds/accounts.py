@@ -49,7 +49,7 @@ class Accounts:
         contributors = tuple(answer.who for answer in merge.answers)
         for answer in merge.answers:
             self.ledger.merge(answer.who, answer.fragment, answer.tokens_from, answer.tokens_to)
-        self.ledger.overwrite(round_.fragment, spared=contributors if self._rebases else ())
+        self.ledger.overwrite(round_.fragment, exempt=contributors if self._rebases else ())
         self.versions[round_.fragment] = round_.version + 1
         self.contributors[round_.fragment] = contributors
         self.merged_round = max(self.merged_round, round_.round_id)

@@ -92,7 +92,7 @@ class WorkScheduler:
         allocators: The allocator of each corpus, by `Corpus.key`. Learners with different data have different ones.
         refills: Increases when a learner gets work that it may be waiting for, so that a heartbeat is sent early.
         unserved: The names of the learners whose links lose most of their work (interval.py).
-        spared: Those of them that get no part of the job. They train on rows that do not count toward it.
+        unassigned: Those of them that get no part of the job. They train on rows that do not count toward it.
     """
 
     def __init__(self) -> None:
@@ -100,7 +100,7 @@ class WorkScheduler:
         self.allocators: dict[int, Allocator] = {}
         self.refills = 0
         self.unserved: set[str] = set()
-        self.spared: set[str] = set()
+        self.unassigned: set[str] = set()
         self._workers: dict[Who, _Worker] = {}
         self._initial_learners = 1
         self._site = SHARED_SITE
@@ -138,7 +138,7 @@ class WorkScheduler:
 
     def is_left_out(self, member: Member) -> bool:
         """Whether a learner gets no work, and its steps do not count."""
-        return member.is_excluded or member.name in self.spared
+        return member.is_excluded or member.name in self.unassigned
 
     def update(self, members: Membership, quorum: int, steps_left: int, returning: Collection[str], now: float) -> None:
         """Count the work in the learners' latest heartbeats, and then adjust their assignments.
@@ -158,8 +158,8 @@ class WorkScheduler:
         self._apply_findings(everyone)
 
         has_quorum = len(members.staying()) >= quorum
-        self.spared = self._whom_to_spare(everyone, now)
-        working = [m for m in everyone if m.wants_rows and has_quorum and m.name not in self.spared]
+        self.unassigned = self._find_unassigned(everyone, now)
+        working = [m for m in everyone if m.wants_rows and has_quorum and m.name not in self.unassigned]
         step_seconds = members.typical_step_seconds() or UNTIMED_STEP_SECONDS
         expired_before = now - max(EXPIRY_SECONDS, EXPIRY_STEPS * step_seconds)
         active = {m.who for m in working if m.state == "live" and self._workers[m.who].advanced_at >= expired_before}
@@ -281,8 +281,8 @@ class WorkScheduler:
                 self.refills += 1
                 return
 
-    def _whom_to_spare(self, everyone: list[Member], now: float) -> set[str]:
-        """Return the unserved learners of a shared job, whose rows would be lost, if others are working on it."""
+    def _find_unassigned(self, everyone: list[Member], now: float) -> set[str]:
+        """Return the learners whose links are too slow to be assigned part of the job, if others are working on it."""
         able = [member for member in everyone if member.wants_rows and self.has_job_data(member)]
         idle_seconds = [now - self._workers[m.who].advanced_at for m in able if m.name not in self.unserved]
         has_others = min(idle_seconds, default=math.inf) < ABSENT_LEARNER_SECONDS
@@ -346,7 +346,7 @@ class WorkScheduler:
         if all(member.is_out_of_data or now - member.heard_at >= ABSENT_LEARNER_SECONDS for member in eligible):
             # Nobody will train on the job's rows anymore. Steps on other data count instead, so that the run ends.
             eligible = everyone
-        return [member for member in eligible if member.wants_rows and member.name not in self.spared]
+        return [member for member in eligible if member.wants_rows and member.name not in self.unassigned]
 
     def _set_shares(
         self,

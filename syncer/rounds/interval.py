@@ -348,11 +348,11 @@ def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> l
     training = [member for member in members if member.step_seconds]
     weights = dict(zip((member.name for member in training), compute_weights(training), strict=True))
     typical_weight = median_low(weights.values() or [1.0])
-    spared = rounds.scheduler.spared
+    unassigned = rounds.scheduler.unassigned
     costs = []
     for member in members:
         # A share of the job for this learner would shorten the steps. Judge it by those, or the choice would flip.
-        speedup = len(members) / max(1, len(members) - len(spared)) if member.name in spared else 1
+        speedup = len(members) / max(1, len(members) - len(unassigned)) if member.name in unassigned else 1
         step = rounds.step_seconds / speedup
         download = member.download_seconds
         upload = member.link.upload_seconds(sum(rounds.sizes)) if member.link.has_uploads else download

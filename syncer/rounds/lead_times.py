@@ -139,9 +139,9 @@ def plan_round(
     # If the subsets leave this round short of its quorum, ask the uplinks that can deliver first. Asking all of them
     # would keep the slower ones busy with deltas that come too late.
     missing = settings.quorum - (len(members) - len(plan.skipped | plan.optional))
-    spares = [member for member in members if member.who in plan.skipped]
-    spares.sort(key=lambda member: max(begins_at, member.link.busy_until()) + member.link.upload_seconds(size))
-    plan.skipped -= {member.who for member in spares[: max(0, missing)]}
+    candidates = [member for member in members if member.who in plan.skipped]
+    candidates.sort(key=lambda member: max(begins_at, member.link.busy_until()) + member.link.upload_seconds(size))
+    plan.skipped -= {member.who for member in candidates[: max(0, missing)]}
     return plan
 
 
@@ -156,7 +156,7 @@ def plan_last_round(
     if not settings.max_lead:
         return RoundPlan()  # as in the paper, everyone is asked and awaited
     if len(members) < settings.quorum:
-        return RoundPlan()  # nobody can be spared
+        return RoundPlan()  # the quorum needs every learner
     arrivals = [
         max(m.link.busy_until(), now + m.link.rtt_seconds) + m.link.upload_seconds(size) + m.credible_step_seconds
         for m in members

@@ -106,13 +106,13 @@ class Ledger:
         counters.merged[fragment] += tokens_to - tokens_from
         counters.merged_to[fragment] = tokens_to
 
-    def overwrite(self, fragment: int, spared: Collection[Who] = ()) -> None:
-        """Count the unmerged work on `fragment` as lost to a new version, for all learners except `spared`.
+    def overwrite(self, fragment: int, exempt: Collection[Who] = ()) -> None:
+        """Count the unmerged work on `fragment` as lost to a new version, for all learners except `exempt`.
 
         If a learner misses that version and delivers the work in a later round, it moves from lost to merged.
         """
         for who, counters in self._open.items():
-            if who not in spared:
+            if who not in exempt:
                 counters.overwritten_to[fragment] = counters.reported
 
     def close(self, who: Who) -> None:

@@ -103,9 +103,9 @@ SILENCE_SECONDS = SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 STALL_FACTOR = 10
 """A learner is stalled after this many of its usual step times without a step, but not before SILENCE_SECONDS."""
 PACE_FACTOR = 2
-SPARE_STEPS = 2
+SLACK_STEPS = 2
 """A delta's token count is plausible if, since its last heartbeat, the learner would have had to work at most
-PACE_FACTOR times as fast as it reported, plus SPARE_STEPS steps.
+PACE_FACTOR times as fast as it reported, plus SLACK_STEPS steps.
 """
 MAX_WEIGHT = 16
 """Limit of a learner's weight in timing decisions, as a multiple of the median weight."""
@@ -299,12 +299,12 @@ class Member:
         """The highest token count that the learner can plausibly reach before it reports again or times out.
 
         Example: it has reported 100 steps of 0.5 s and 1,000 tokens each. At twice that pace, it takes 12 more steps in
-        the 3 s until it times out. With the 2 spare steps, the bound is 114,000 tokens.
+        the 3 s until it times out. With 2 steps of slack, the bound is 114,000 tokens.
         """
         if not self.local_steps:
             return 0
         more = PACE_FACTOR * SILENCE_SECONDS / self.step_seconds if self.step_seconds > 0 else 0
-        steps = SPARE_STEPS + min(more, MAX_COUNT)  # a tiny step time would give an infinite number of steps
+        steps = SLACK_STEPS + min(more, MAX_COUNT)  # a tiny step time would give an infinite number of steps
         return self.tokens + math.ceil(steps * self.tokens / self.full_steps)
 
 

@@ -79,7 +79,7 @@ def test_the_terminal_gets_a_short_line(capsys: pytest.CaptureFixture[str]) -> N
     assert re.fullmatch(r"\d\d:\d\d:\d\d syncer WARNING learner_lost", second)
 
 
-def test_the_terminal_is_spared_what_happens_all_the_time(
+def test_the_terminal_omits_frequent_events(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0

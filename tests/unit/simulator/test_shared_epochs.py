@@ -192,7 +192,7 @@ def test_small_and_fractional_jobs_finish(rows: int, epochs: float) -> None:
     script = Script(Run(4, divide="steps"), rows, epochs)
     script.run.finish(*map(script.add, "abcd"))
     assert len(set(script.seen)) >= min(1, epochs) * rows
-    assert len(script.seen) <= 1.05 * epochs * rows + 4 * 2 * 4, "at most two spare steps of each learner"
+    assert len(script.seen) <= 1.05 * epochs * rows + 4 * 2 * 4, "at most two extra steps of each learner"
 
 
 def test_a_learner_with_other_data_takes_no_rows_away() -> None:
