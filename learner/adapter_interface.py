@@ -64,7 +64,7 @@ class AdapterInterface:
     @property
     def shares_job(self) -> bool:
         """Whether the learners share the run's job, so that every learner brings its end closer."""
-        return self._link.mailbox.work.schedule.job is not None
+        return self._link.mailbox.work.assignment.job is not None
 
     @property
     def may_stop(self) -> bool:

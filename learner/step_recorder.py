@@ -71,7 +71,7 @@ class StepRecorder:
         """Post the status for the next heartbeat. An idle learner adds the fragments that still have unmerged work."""
         counters = self._counters
         remaining = counters.unmerged() if is_idle else None
-        awaits_rows = is_idle and self.has_data and self._link.mailbox.work.schedule.job is not None
+        awaits_rows = is_idle and self.has_data and self._link.mailbox.work.assignment.job is not None
         compares_losses = self._link.me.shares_data and not self._link.mailbox.row_tally.counts
         self._link.mailbox.post_status(
             TrainingStatus(

@@ -17,7 +17,7 @@ from ..common.run.versions import is_outdated
 from .keep_alive import KeepAlive, Wait
 from .listener import Listener
 from .outdated_storage import StoredRun, is_served_elsewhere, objecting_learners
-from .rounds.division import SavedSchedule
+from .rounds.division import SavedDivision
 from .status.telemetry import Telemetry
 from .storage.backend import open_storage, reported
 from .storage.checkpoint import Checkpoints, Restored
@@ -53,7 +53,7 @@ class Startup:
     ) -> None:
         self.config = config
         self.run_has_finished = False
-        self.initial_streams: SavedSchedule | None = None
+        self.initial_streams: SavedDivision | None = None
         self._checkpoints = checkpoints
         self._log = checkpoints.log
         self._listener = Listener(transport, telemetry.log)

@@ -14,7 +14,7 @@ from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.common.net.messages import LearnerHeartbeat, Who
 from decoupled_diloco.common.run import stored
 from decoupled_diloco.common.run.tape import FOLDER, VERSION
-from decoupled_diloco.syncer.rounds.division import SavedSchedule
+from decoupled_diloco.syncer.rounds.division import SavedDivision
 from decoupled_diloco.syncer.rounds.saved import SavedRounds
 from decoupled_diloco.syncer.rounds.types import Contribution
 
@@ -119,5 +119,5 @@ def arguments_of(row: Row) -> dict[str, Any]:
     if "saved" in row:
         arguments["saved"] = stored.convert(row["saved"], SavedRounds)
     if "division" in row:
-        arguments["division"] = stored.convert(row["division"], SavedSchedule)
+        arguments["division"] = stored.convert(row["division"], SavedDivision)
     return arguments

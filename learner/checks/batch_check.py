@@ -18,7 +18,7 @@ from typing import Any
 
 from ...common.data.plan import Finding
 from ...common.log import get_logger
-from ..state.work import LearnerProgress
+from ..state.work import AssignedWork
 from .loss_graph import BackwardWatch, CrossEntropy, cross_entropies, has_in_batch_classes, is_compiled
 from .model_warnings import ModelWarnings
 
@@ -49,7 +49,7 @@ class BatchCheck:
         warnings: Told if the loss cannot be inspected.
     """
 
-    def __init__(self, work: LearnerProgress, accumulation: int, warnings: ModelWarnings) -> None:
+    def __init__(self, work: AssignedWork, accumulation: int, warnings: ModelWarnings) -> None:
         self._warnings = warnings
         self._work = work
         self._accumulation = accumulation
@@ -82,14 +82,14 @@ class BatchCheck:
         job of 1,000 steps can afford five such batches each. In one of 100, only the first learner takes one.
         """
         work = self._work
-        job, _, share, *_ = work.schedule
+        job, _, share, *_ = work.assignment
         if job is None or share is None:
             return 1
         lost_steps = 1 / max(share.batch_fraction * work.sizer.accumulation, 1e-6) - 1
         affordable = int(max(1.0, MAX_LOST_FRACTION * job.steps) / max(lost_steps, 1e-6))
         if affordable >= MIN_TIMED_STEPS:
             return min(affordable, MAX_TIMED_STEPS)
-        return 1 if affordable or work.schedule.is_first else 0
+        return 1 if affordable or work.assignment.is_first else 0
 
     @property
     def is_step_enlarged(self) -> bool:

@@ -13,7 +13,7 @@ from ...common.log import get_logger
 from ...common.net.messages import SyncerHeartbeat
 from ..state.identity import Identity
 from ..state.timing import StepTimer
-from ..state.work import LearnerProgress
+from ..state.work import AssignedWork
 from .model_warnings import ModelWarnings
 
 log = get_logger("learner")
@@ -72,17 +72,17 @@ class JobCheck:
         self._checked_learners = 1
         self._checked_job: SharedJob | None = None
 
-    def check(self, work: LearnerProgress, timer: StepTimer, steps: int) -> None:
+    def check(self, work: AssignedWork, timer: StepTimer, steps: int) -> None:
         """Log any warnings that are due. Call it after each step, with this learner's step count."""
         if self._checks_count and work.is_miscounted:
             self._checks_count = False
             self._warnings.warn("rows_miscounted", _MISCOUNTED.format(work.step_work))
-        job = work.schedule.job
-        share = work.schedule.share
+        job = work.assignment.job
+        share = work.assignment.share
         if job is None or share is None:
             return
         if self._checked_job is not None and job.row_limit != self._checked_job.row_limit and self._is_first_rank:
-            log.info("whole_batches", message=f"the plan has changed: {job.describe(work.schedule.learners)}")
+            log.info("whole_batches", message=f"the plan has changed: {job.describe(work.assignment.learners)}")
             self._checks_rate = True
             self._checked_learners = 1
         self._checked_job = job
@@ -99,13 +99,13 @@ class JobCheck:
             keeps_most_steps = job.keeps_steps or share.batch_fraction >= MOST_STEPS * work.sizer.min_batch_share
             if steps - self.rate_set_at > STALE_STEPS and not keeps_most_steps:
                 self._warnings.warn("lr_not_scaled", _NOT_SCALED.format(job.steps))
-        if self._checks_steps and work.schedule.learners > self._checked_learners:
-            self._checked_learners = work.schedule.learners
+        if self._checks_steps and work.assignment.learners > self._checked_learners:
+            self._checked_learners = work.assignment.learners
             self._check_steps(job, work)
 
-    def _check_steps(self, job: SharedJob, work: LearnerProgress) -> None:
+    def _check_steps(self, job: SharedJob, work: AssignedWork) -> None:
         """Warn if the batch cannot be divided among this many learners, and the missing steps are likely to matter."""
-        learners = work.schedule.learners
+        learners = work.assignment.learners
         planned_divisor = job.step_divisor(learners)
         # The plan was made before the script had shown its loader.
         if job.row_limit.fraction < 1 and work.sizer.row_limit.fraction > job.row_limit.fraction:

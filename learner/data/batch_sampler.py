@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from ..state.row_queue import Drawn
-from ..state.work import LearnerProgress
+from ..state.work import AssignedWork
 from .loaders import SEEDS, samplers_of
 
 SEGMENTS = 16
@@ -47,7 +47,7 @@ class SharedBatches:
             before iterating, to the same value on all learners.
     """
 
-    def __init__(self, original: Any, work: LearnerProgress, positions: int, run_seed: int) -> None:
+    def __init__(self, original: Any, work: AssignedWork, positions: int, run_seed: int) -> None:
         self._original = original
         self._work = work
         self._positions = positions

@@ -229,7 +229,7 @@ class Feed:
             raise SettingError("the dataset is empty, so it has no rows to train on")
         job = self.work.job
         is_described = rows == job.dataset_size and job.epochs_per_step > 0
-        if self.work.schedule.job is not None and self._link.me.shares_data and not is_described:
+        if self.work.assignment.job is not None and self._link.me.shares_data and not is_described:
             raise SettingError(
                 f"the learners share the job, and need the size of its dataset to divide the rows; give the Job "
                 f"dataset_size={rows}, and the rows of one optimizer step as batch_size"
@@ -369,7 +369,7 @@ class Feed:
         shards = loaders.shards_of(base)
         files = streams.count_files(original) if shards is None and lockstep.group is None else 1
 
-        script_steps = (self.work.schedule.job or self._settings).steps
+        script_steps = (self.work.assignment.job or self._settings).steps
         trained_steps = round(script_steps * self._settings.start_step / self._settings.steps) if skips_trained else 0
         if shards is not None:
             source = self._source_of_shards(
@@ -422,7 +422,7 @@ class Feed:
         if not (me.shares_data or self.has_fixed_name):
             raise SettingError(_NAMELESS)
         sharers = learners if me.shares_data else 1
-        if (shared := self.work.schedule.job) is None:
+        if (shared := self.work.assignment.job) is None:
             job_steps: float = self._settings.steps * sharers
         else:
             job_steps = shared.steps * (max(1.0, shared.step_divisor(learners)) if shared.keeps_steps else 1)

@@ -29,7 +29,7 @@ from ...common.data.job import Job
 from ...common.data.plan import MIN_BATCH_NORM_ROWS, RowLimit
 from ..checks.batch_check import BatchCheck
 from ..state.row_queue import Drawn
-from ..state.work import LearnerProgress
+from ..state.work import AssignedWork
 from .loaders import copy_batch
 
 SMALL_SIZES = 8
@@ -93,7 +93,7 @@ class RowDivider:
             dispatcher, the first rank reads those of all ranks.
     """
 
-    def __init__(self, work: LearnerProgress, check: BatchCheck | None, reads_per_batch: int = 1) -> None:
+    def __init__(self, work: AssignedWork, check: BatchCheck | None, reads_per_batch: int = 1) -> None:
         self.work = work
         self.reads_per_batch = reads_per_batch
         self._check = check

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch.utils.data import Sampler
 
 from ..state.row_queue import Drawn
-from ..state.work import LearnerProgress
+from ..state.work import AssignedWork
 
 
 class RunSampler(Sampler[int]):
@@ -35,7 +35,7 @@ class RunSampler(Sampler[int]):
     """
 
     def __init__(
-        self, rows: int, work: LearnerProgress | None, *, run_seed: int, own_seed: int, rank: int, world_size: int
+        self, rows: int, work: AssignedWork | None, *, run_seed: int, own_seed: int, rank: int, world_size: int
     ) -> None:
         self.is_shared = work is not None
         self._rows = rows

@@ -25,7 +25,7 @@ from ..state.counters import Counts
 from ..state.lockstep import Lockstep
 from ..state.mailbox import Arrival, Boundary, Mailbox, PublicFragment
 from ..state.timing import Progress
-from ..state.work import ScheduleSnapshot
+from ..state.work import AssignmentSnapshot
 from .mailboxes import OtherRankMailbox, RankZeroMailbox
 from .shared_errors import common_error, packed, unpacked
 from .streams import Stream
@@ -259,7 +259,7 @@ class RankZeroLockstep(MeshLockstep):
 
     def _encode(self, boundary: Boundary) -> Decision:
         decision: Decision = {"progress": astuple(self._progress), "main_learner": self._main_learner}
-        decision["schedule"] = self._mailbox.work.schedule
+        decision["schedule"] = self._mailbox.work.assignment
         for name in ("tokens", "nonfinite", "preempted", "exhausted", "is_over", "run_stopped", "capture_room"):
             decision[name] = getattr(boundary, name)
         if boundary.arrivals:
@@ -307,7 +307,7 @@ class OtherRankLockstep(MeshLockstep):
         self._progress = Progress(*decision["progress"])
         self._main_learner = decision["main_learner"]
         # Repeat what rank 0's mailbox has done, so that all ranks draw the same rows.
-        self._mailbox.work.assign(msgspec.convert(decision["schedule"], ScheduleSnapshot))
+        self._mailbox.work.assign(msgspec.convert(decision["schedule"], AssignmentSnapshot))
         if decision["tokens"] is not None:
             self._mailbox.work.count_step()
         if "calls" in decision:

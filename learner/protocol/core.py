@@ -36,7 +36,7 @@ from ...common.tensors.fragments import Fragment, Plan
 from ..state.connection_report import BUSY_SYNCER
 from ..state.identity import Identity
 from ..state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
-from ..state.work import ScheduleSnapshot
+from ..state.work import AssignmentSnapshot
 from .heartbeat import ByteCounts, Departure, HeartbeatReporter
 from .join import Admitted, InitialModelOf, JoinRequest
 from .outbox import Outbox, encode_answer
@@ -227,7 +227,7 @@ class LearnerCore:
             self.join_request.make_due()  # the run has its starting weights, so it can admit learners now
         self._contact.receive(heartbeat, now)
         self.mailbox.post_heartbeat(heartbeat, now, is_pacer=heartbeat.pacer == self.me.who)
-        self.mailbox.post_schedule(ScheduleSnapshot.of(heartbeat, self.me.who), now)
+        self.mailbox.post_assignment(AssignmentSnapshot.of(heartbeat, self.me.who), now)
         if heartbeat.term > self.term:
             self.mailbox.metrics.resend()
         if self.phase is LearnerPhase.FINISHED:

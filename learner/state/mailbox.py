@@ -33,7 +33,7 @@ from .counters import Counts
 from .logged_metrics import PendingMetrics
 from .row_tally import RowTally
 from .timing import Progress, RunClock, StepTimes
-from .work import LearnerProgress, ScheduleSnapshot
+from .work import AssignedWork, AssignmentSnapshot
 
 
 @dataclass(frozen=True)
@@ -181,8 +181,8 @@ class Mailbox:
         self._clock = RunClock()
         self._steps_since_status = 0
         self._captures: list[Capture] = []
-        self._schedule = ScheduleSnapshot()
-        self.work = LearnerProgress()
+        self._assignment = AssignmentSnapshot()
+        self.work = AssignedWork()
         self.metrics = PendingMetrics()
         self.row_tally = RowTally()
         # written by the network thread
@@ -261,12 +261,12 @@ class Mailbox:
         with self._changed:
             self._clock.receive(heartbeat, now, is_pacer=is_pacer)
 
-    def post_schedule(self, schedule: ScheduleSnapshot, now: float) -> None:
+    def post_assignment(self, assignment: AssignmentSnapshot, now: float) -> None:
         """Post this learner's part of the job and of the data, effective at the next session.step()."""
         with self._changed:
-            self._schedule = schedule
-        if schedule.lease is not None and not schedule.lease.corpus.is_map_style:
-            self.shard_lease = schedule.lease, now
+            self._assignment = assignment
+        if assignment.lease is not None and not assignment.lease.corpus.is_map_style:
+            self.shard_lease = assignment.lease, now
 
     def note_merge(self, t: int, now: float) -> None:
         with self._changed:
@@ -347,7 +347,7 @@ class Mailbox:
             finite: Whether its losses are finite.
         """
         with self._changed:
-            self.work.assign(self._schedule)
+            self.work.assign(self._assignment)
             if tokens is not None:
                 self.count_step()
             if not finite:

@@ -38,7 +38,7 @@ MAX_LEFT_OVER = 0.75
 Leaving out gradient accumulation gives at least 1, while the steps that a gradient scaler skips give far less."""
 
 
-class ScheduleSnapshot(NamedTuple):
+class AssignmentSnapshot(NamedTuple):
     """One learner's assignment, from a syncer's heartbeat. `job`, `state` and `share` need a shared job."""
 
     job: SharedJob | None = None
@@ -51,7 +51,7 @@ class ScheduleSnapshot(NamedTuple):
     """Whether this learner is the first of them."""
 
     @classmethod
-    def of(cls, heartbeat: SyncerHeartbeat, who: Who) -> ScheduleSnapshot:
+    def of(cls, heartbeat: SyncerHeartbeat, who: Who) -> AssignmentSnapshot:
         """Extract the assignment of the learner `who` from a heartbeat, which has those of all learners."""
         assignments = heartbeat.assignments
         own = next((assignment for assignment in assignments if (assignment.name, assignment.incarnation) == who), None)
@@ -68,7 +68,7 @@ class ScheduleSnapshot(NamedTuple):
         return cls(job, state, share, own.lease, len(sharing), sharing[:1] == [own])
 
 
-class LearnerProgress:
+class AssignedWork:
     """Applies a learner's assignment, and records what its steps have trained on. Thread-safe, for prefetching loaders.
 
     Samplers call new_iteration() and draw(). After each optimizer step, the mailbox calls assign() and count_step().
@@ -76,7 +76,7 @@ class LearnerProgress:
     Attributes:
         job: What this learner's script would do alone.
         sizer: Turns the share into a number of micro-batches, and of rows in each.
-        schedule: The assignment that was last passed to assign().
+        assignment: The snapshot that was last passed to assign().
         row_queue: The leased, drawn and trained positions of a map-style dataset.
         shard_queues: The same for shards or a stream: one queue for each loader worker of this rank, or just one.
         report: What this learner has read, for its heartbeats; None as long as the script chooses its own rows.
@@ -88,7 +88,7 @@ class LearnerProgress:
         self.lock = threading.RLock()
         self.job = Job()
         self.sizer = BatchSizer()
-        self.schedule = ScheduleSnapshot()
+        self.assignment = AssignmentSnapshot()
         self.row_queue = RowQueue()
         self.shard_queues: Sequence[RowQueue] = ()
         self.report: DataReport | None = None
@@ -112,18 +112,18 @@ class LearnerProgress:
         self.job = job
         self.sizer = BatchSizer(job.accumulation)
 
-    def assign(self, schedule: ScheduleSnapshot) -> None:
+    def assign(self, assignment: AssignmentSnapshot) -> None:
         """Apply a new share and lease between steps. learner/data/reader.py applies the leases of shards instead."""
         with self.lock:
-            self.schedule = schedule
-            self.sizer.follow(schedule.job, schedule.share)
-            lease = schedule.lease
+            self.assignment = assignment
+            self.sizer.follow(assignment.job, assignment.share)
+            lease = assignment.lease
             self.row_queue.assign(lease.ranges[0] if lease and lease.corpus.is_map_style and lease.ranges else ())
 
     @property
     def has_peers(self) -> bool:
         """Whether other learners are working on the same job."""
-        return self.schedule.share is not None and self.schedule.share.speedup > 1
+        return self.assignment.share is not None and self.assignment.share.speedup > 1
 
     # --- progress ----------------------------------------------------------------------------------------------------
     def count_step(self) -> None:
@@ -131,8 +131,8 @@ class LearnerProgress:
         with self.lock:
             steps_before = self._full_steps
             self._full_steps += self.sizer.batch_share
-            if self.schedule.state is not None:
-                self._smoothed_learners += (self.schedule.state.learners - self._smoothed_learners) / SMOOTHING_STEPS
+            if self.assignment.state is not None:
+                self._smoothed_learners += (self.assignment.state.learners - self._smoothed_learners) / SMOOTHING_STEPS
             for queue in self.shard_queues:
                 queue.complete(len(queue.drawn))
             if self.reads_map_style:
@@ -148,7 +148,7 @@ class LearnerProgress:
     @property
     def step_work(self) -> float:
         """The work in one full step: in positions, or in the unit of `SharedJob.total` if the job is shared."""
-        if (shared := self.schedule.job) is not None:
+        if (shared := self.assignment.job) is not None:
             return shared.step_work(shared.epochs_per_step(self.job))
         return self.epoch_positions * min(self.job.epochs_per_step, 1.0)
 
@@ -156,8 +156,8 @@ class LearnerProgress:
     def is_exhausted(self) -> bool:
         """Whether this learner has done its part of the shared job, and the others have all that is left."""
         with self.lock:
-            share = self.schedule.share
-            lease = self.schedule.lease
+            share = self.assignment.share
+            lease = self.assignment.lease
             if share is None:
                 return False
             if self.reads_map_style:
@@ -172,7 +172,7 @@ class LearnerProgress:
         Without a shared job, the result is `announced`.
         """
         with self.lock:
-            job, state, share, *_ = self.schedule
+            job, state, share, *_ = self.assignment
             if job is None or state is None or not announced.steps:
                 return announced
             if share is None:
@@ -199,7 +199,7 @@ class LearnerProgress:
     def epoch_positions(self) -> int:
         """The positions in an epoch of this learner's dataset, or 0 if the run cannot lease them."""
         size = epoch_positions(self.job.dataset_size or 0, self.job.epochs_per_step)
-        if size and (shared := self.schedule.job) is not None:
+        if size and (shared := self.assignment.job) is not None:
             return shared.epoch_positions if shared.dataset_size == self.job.dataset_size else 0
         return size
 

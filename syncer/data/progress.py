@@ -53,7 +53,7 @@ def row_fractions(speeds: Sequence[float]) -> list[float]:
 
 
 @dataclass(kw_only=True)
-class JobProgress:
+class JobTracker:
     """Tracks a shared job. Amounts of work are in the unit of `SharedJob.total`. The fields are stored.
 
     Attributes:
@@ -78,7 +78,7 @@ class JobProgress:
         self.fraction_per_second = 0.0
 
     @classmethod
-    def starting_at(cls, start: Fraction, job: SharedJob) -> JobProgress:
+    def starting_at(cls, start: Fraction, job: SharedJob) -> JobTracker:
         """Return the progress of a job of which a script's checkpoint has completed the part `start`."""
         done = math.floor(start * job.total) if job.epoch_positions else float(start * job.total)
         passes = float(start) * job.epochs

@@ -86,7 +86,7 @@ class Admission:
                 self._rounds.stop_awaiting(hello.name)
             # Nothing is assigned until the previous learners have reported what they read during the outage. Without
             # an assignment, a new learner would repeat rows, in steps that do not count.
-            if is_new and self._rounds.outage.returning and self._rounds.scheduler.assigns_work:
+            if is_new and self._rounds.outage.returning and self._rounds.division.assigns_work:
                 return Reply("wait", "the syncer has restarted, and is waiting for its previous learners")
             self._join(hello, now)
         return reply
@@ -177,7 +177,7 @@ class Admission:
         peers = [each for each in live if each is not member and each.site.startswith(HASH_SITE)]
         others = [each for each in peers if each.site != member.site]
         shared = self._rounds.shared
-        is_outside_epochs = shared is not None and hello.shared_data and not self._rounds.scheduler.has_job_data(member)
+        is_outside_epochs = shared is not None and hello.shared_data and not self._rounds.division.has_job_data(member)
         if others:
             message = describe_sites(member, others)
             if is_outside_epochs:

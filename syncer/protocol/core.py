@@ -401,7 +401,7 @@ class SyncerCore:
         member = self.rounds.members.get(message.who)
         if member is None:
             raise Malformed("stranger", "not a member")
-        if member.name in self.rounds.scheduler.unassigned:
+        if member.name in self.rounds.division.unassigned:
             message = replace(message, row_counts=())  # it is meant to repeat the others' rows
         values, dropped, rejection = self.status.on_metrics(message, self.settings.steps, now) or MetricsResult()
         if rejection is not None:
@@ -747,7 +747,7 @@ class SyncerCore:
             time_budget=self.time_limit.budget(),
             job=shared.job if shared else None,
             job_state=shared.state() if shared else None,
-            assignments=rounds.scheduler.assignments(),
+            assignments=rounds.division.assignments(),
             tokens=min(rounds.accounts.ledger.total_reported, MAX_COUNT),
             sent_at=now,
             **self.store.payload_bytes,
@@ -762,7 +762,7 @@ class SyncerCore:
             sync_choice=durable.sync_choice,
             pacer=clock.pacing.pacer.who if clock.pacing.pacer else None,
             state=durable.state,
-            refills=self.rounds.scheduler.refills,
+            refills=self.rounds.division.refills,
         )
 
     def _publish_heartbeat(self, now: float, real: float) -> None:

@@ -201,7 +201,7 @@ def describe_missing_work(rounds: Rounds) -> str:
     P = rounds.clock.schedule.P
     tokens = {}
     for member in (*rounds.members.live(), *silent):
-        if rounds.scheduler.is_left_out(member):
+        if rounds.division.is_left_out(member):
             continue  # the model does not need its work, and the run has said why
         missed = [p for p in range(P) if _has_missed_last_round(rounds, member.who, p)]
         tokens[member.name] = rounds.accounts.ledger.unmerged(member.who, missed)

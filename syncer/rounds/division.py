@@ -31,7 +31,7 @@ from ...common.data.ranges import Range
 from ...common.net.messages import Who
 from ...common.schema import MAX_COUNT, Record
 from ..data.allocator import Allocator, ReadRate, SavedAllocator
-from ..data.progress import JobProgress, Pace, row_fractions
+from ..data.progress import JobTracker, Pace, row_fractions
 from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
 from .pacing import ABSENT_LEARNER_SECONDS
 
@@ -52,7 +52,7 @@ MAX_UNUSED_CORPORA = 64
 
 @dataclass
 class _Worker:
-    """The scheduler's record of one learner process (not a DataLoader worker): its counted work, and its share."""
+    """The syncer's record of one learner process (not a DataLoader worker): its counted work, and its share."""
 
     advanced_at: float
     """When the learner last made progress, or was ready to but had no work."""
@@ -76,15 +76,15 @@ class SavedWorker(Record, frozen=True, kw_only=True):
     share: JobShare | None = field(default=None, name="quota")  # the name that runs store
 
 
-class SavedSchedule(Record, frozen=True, kw_only=True):
-    progress: JobProgress | None = None
+class SavedDivision(Record, frozen=True, kw_only=True):
+    progress: JobTracker | None = None
     initial_learners: int = 1
     site: str = SHARED_SITE
     allocators: tuple[SavedAllocator, ...] = ()
     workers: tuple[SavedWorker, ...] = ()
 
 
-class WorkScheduler:
+class WorkDivision:
     """Divides the run's job, if the learners share it, and each corpus that they read.
 
     Attributes:
@@ -96,7 +96,7 @@ class WorkScheduler:
     """
 
     def __init__(self) -> None:
-        self.progress: JobProgress | None = None
+        self.progress: JobTracker | None = None
         self.allocators: dict[int, Allocator] = {}
         self.refills = 0
         self.unserved: set[str] = set()
@@ -108,7 +108,7 @@ class WorkScheduler:
 
     def share_job(self, job: SharedJob, learners: int, start: Fraction, site: str) -> None:
         """Begin to share `job`, of which the fraction `start` is done. The run starts with `learners` learners."""
-        self.progress = JobProgress.starting_at(start, job)
+        self.progress = JobTracker.starting_at(start, job)
         self._initial_learners = learners
         self._site = site
         if job.epoch_positions:
@@ -350,7 +350,7 @@ class WorkScheduler:
 
     def _set_shares(
         self,
-        progress: JobProgress,
+        progress: JobTracker,
         sharing: list[Member],
         active: Collection[Who],
         untimed_step_seconds: float,
@@ -412,8 +412,8 @@ class WorkScheduler:
             del self.allocators[allocator.corpus.key]
 
     # --- recovery ----------------------------------------------------------------------------------------------------
-    def to_record(self) -> SavedSchedule:
-        return SavedSchedule(
+    def to_record(self) -> SavedDivision:
+        return SavedDivision(
             progress=self.progress,
             initial_learners=self._initial_learners,
             site=self._site,
@@ -424,7 +424,7 @@ class WorkScheduler:
             ),
         )
 
-    def restore(self, saved: SavedSchedule, now: float) -> None:
+    def restore(self, saved: SavedDivision, now: float) -> None:
         """Continue from to_record() after a restart. The time until a learner's work expires starts again at `now`."""
         self.progress = saved.progress
         self._initial_learners = saved.initial_learners
@@ -437,7 +437,7 @@ class WorkScheduler:
                 advanced_at=now, counted_steps=worker.counted_steps, counts=worker.counts, share=worker.share
             )
 
-    def continue_streams(self, saved: SavedSchedule) -> None:
+    def continue_streams(self, saved: SavedDivision) -> None:
         """Continue shards and streams where another run stopped (--init). Map-style datasets start afresh."""
         allocators = map(Allocator.from_record, saved.allocators)
         self.allocators |= {stream.corpus.key: stream for stream in allocators if not stream.corpus.is_map_style}

@@ -348,7 +348,7 @@ def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> l
     training = [member for member in members if member.step_seconds]
     weights = dict(zip((member.name for member in training), compute_weights(training), strict=True))
     typical_weight = median_low(weights.values() or [1.0])
-    unassigned = rounds.scheduler.unassigned
+    unassigned = rounds.division.unassigned
     costs = []
     for member in members:
         # A share of the job for this learner would shorten the steps. Judge it by those, or the choice would flip.

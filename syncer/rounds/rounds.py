@@ -27,10 +27,10 @@ from ...common.config import RunSettings
 from ...common.data.plan import SharedJob
 from ...common.net.messages import DeltaRequest, LearnerHeartbeat, Who
 from ...common.run.tape import TapeWriter
-from ..data.progress import JobProgress
+from ..data.progress import JobTracker
 from .accounts import Accounts
 from .clock import Clock
-from .division import SavedSchedule, WorkScheduler
+from .division import SavedDivision, WorkDivision
 from .ending import Ending
 from .former_members import expired
 from .grace import OUTAGE_SECONDS
@@ -68,7 +68,7 @@ class Rounds:
         self.recorder = None if tape is None else Recorder(tape)
         self.members = Membership()
         self.clock = Clock(settings, len(parameters))
-        self.scheduler = WorkScheduler()
+        self.division = WorkDivision()
         self.accounts = Accounts(parameters, rebases=settings.rebases)
         self.ending = Ending()
         self.outage = Outage(len(parameters), settings.grace_seconds)
@@ -82,9 +82,9 @@ class Rounds:
         return self.clock.settings
 
     @property
-    def shared(self) -> JobProgress | None:
+    def shared(self) -> JobTracker | None:
         """The job's progress if the learners share it, or None if each takes all of the run's steps."""
-        return self.scheduler.progress
+        return self.division.progress
 
     @property
     def is_running(self) -> bool:
@@ -193,7 +193,7 @@ class Rounds:
     def _update_pacing(self, now: float) -> None:
         """Update the assignments and, without a shared job, choose the learner whose steps count as global steps."""
         steps_left = self.settings.steps - self.clock.t
-        self.scheduler.update(self.members, self.settings.quorum, steps_left, self.outage.returning, now)
+        self.division.update(self.members, self.settings.quorum, steps_left, self.outage.returning, now)
         if self.shared is None:
             self.clock.pacing.choose(self.members, self.settings.quorum, now, is_recovering=bool(self.outage.returning))
         elif self.is_running:
@@ -257,19 +257,19 @@ class Rounds:
         """Start a run of `steps` global steps whose learners share `job`."""
         self.clock.set_length(steps, job.start_fraction)
         start = Fraction(self.clock.t, steps)
-        self.scheduler.share_job(job, initial_learners, start, site)
+        self.division.share_job(job, initial_learners, start, site)
         self.clock.pacing.start_counting(initial_learners, job.epochs / steps)
 
     @recorded
-    def continue_streams(self, division: SavedSchedule) -> None:
+    def continue_streams(self, division: SavedDivision) -> None:
         """Start reading where the run that --init names had got to."""
-        self.scheduler.continue_streams(division)
+        self.division.continue_streams(division)
 
     @recorded
     def set_interval(self, sync_every: int, sync_choice: str, unserved: Sequence[str] = ()) -> None:
         """Change the sync interval from the next cycle on. `sync_choice` describes the change to the user."""
         self.clock.set_interval(sync_every, sync_choice)
-        self.scheduler.unserved = set(unserved)
+        self.division.unserved = set(unserved)
 
     @recorded
     def exclude(self, names: Sequence[str], now: float) -> None:
@@ -470,7 +470,7 @@ class Rounds:
             accounts=accounts.to_record(),
             members=self.members.to_records(),
             counters=self.members.counters,
-            division=self.scheduler.to_record(),
+            division=self.division.to_record(),
             live_learners=tuple(sorted(live | self.outage.returning)),
             ending=self.ending.to_record(),
         )
@@ -483,7 +483,7 @@ class Rounds:
         self.members.counters = saved.counters
         self.clock.restore(saved.clock, self.members)
         self.accounts.restore(saved.accounts)
-        self.scheduler.restore(saved.division, now)
+        self.division.restore(saved.division, now)
         self.outage.expect(saved.live_learners, now)
         if self.shared is not None and self.settings.steps != saved.clock.steps:
             self.shared.resize(Fraction(self.settings.steps, saved.clock.steps))

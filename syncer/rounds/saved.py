@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...common.schema import Record
 from .accounts import SavedAccounts
 from .clock import SavedClock
-from .division import SavedSchedule
+from .division import SavedDivision
 from .ending import SavedEnding
 from .membership import LifetimeCounters, SavedMember
 
@@ -14,7 +14,7 @@ class SavedRounds(Record, frozen=True, kw_only=True):
     clock: SavedClock
     accounts: SavedAccounts
     counters: LifetimeCounters
-    division: SavedSchedule
+    division: SavedDivision
     members: tuple[SavedMember, ...] = ()
     live_learners: tuple[str, ...] = ()
     """The learners that the next syncer waits for."""

@@ -25,7 +25,7 @@ class DataNotices:
 
     def due(self, rounds: Rounds) -> list[tuple[str, str]]:
         """Return the kind and the text of each new message."""
-        streams = rounds.scheduler.streams
+        streams = rounds.division.streams
         divided = [stream for stream in streams if len(stream.learners) > 1]
         found = {"data_plan": _describe(divided[0])} if divided else {}
         counts = ReadCounts.total(*(stream.counts for stream in streams))

@@ -60,7 +60,7 @@ class TimeAlone:
                 continue
             if shared is None:
                 batch = report.tokens / report.local_steps
-            elif rounds.scheduler.has_job_data(member):
+            elif rounds.division.has_job_data(member):
                 batch = shared.job.step_work(member.epochs_per_step) * shared.job.epochs / shared.job.total
             else:
                 continue

@@ -386,7 +386,7 @@ def describe_storage_outage(problem: str) -> str:
 def _planned_distinct_share(rounds: Rounds) -> float:
     """Return the share of distinct rows that the passes so far would give, or 1 if their number is unknown."""
     # Leases are contiguous, so one learner may be in the second pass while another is still in the first.
-    counts = rounds.scheduler.counts
+    counts = rounds.division.counts
     first_pass_share = 1 - counts.repeated_rows / max(1, counts.rows)
     if rounds.shared is None:
         passes = rounds.clock.t * rounds.clock.pacing.passes_per_step

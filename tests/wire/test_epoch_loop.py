@@ -514,7 +514,7 @@ def test_the_plan_says_if_the_micro_batches_are_too_small(run: SyncerRun) -> Non
     with script.join(run, accumulation=2, epochs=1) as loop:
         for _ in loop:
             script.train(accumulation=2)
-    progress = run.rounds.scheduler.progress
+    progress = run.rounds.division.progress
     assert progress is not None
     assert "micro-batches are too small" in progress.job.describe(2)
     assert progress.job.global_steps(2) == 3

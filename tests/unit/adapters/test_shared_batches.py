@@ -16,7 +16,7 @@ from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.data.plan import JobShare, JobState, RowLimit, SharedJob
 from decoupled_diloco.common.data.ranges import Range
 from decoupled_diloco.learner.data.batch_sampler import SharedBatches
-from decoupled_diloco.learner.state.work import LearnerProgress, ScheduleSnapshot
+from decoupled_diloco.learner.state.work import AssignedWork, AssignmentSnapshot
 from torch.utils.data import BatchSampler, RandomSampler, SubsetRandomSampler
 
 ROWS = 50
@@ -63,11 +63,13 @@ class OnePerDataset:
 
 def train(sampler: Any, ranges: tuple[Range, ...]) -> list[list[int]]:
     """Return the batches that a learner trains on until it has completed its positions."""
-    work, batches = LearnerProgress(), []
+    work, batches = AssignedWork(), []
     work.declare(Job(steps=26, epochs=2, dataset_size=ROWS))
     lease = Lease(Corpus(key=-1, shard_rows=ROWS, is_map_style=True), (ranges,), is_last=True)
     work.assign(
-        ScheduleSnapshot(SharedJob.of(work.job, "batch", RowLimit()), JobState(0, 2, 1), JobShare(2, 0.5, 0, 13), lease)
+        AssignmentSnapshot(
+            SharedJob.of(work.job, "batch", RowLimit()), JobState(0, 2, 1), JobShare(2, 0.5, 0, 13), lease
+        )
     )
     shared = SharedBatches(sampler, work, ROWS, run_seed=0)
     assert shared.checksum() is not None
@@ -128,7 +130,7 @@ def test_an_order_that_cannot_be_repeated_is_detected_and_the_generators_are_res
     def states() -> object:
         return random.getstate(), torch.get_rng_state().tolist(), sampler.rng.bit_generator.state
 
-    before, shared = states(), SharedBatches(sampler, LearnerProgress(), ROWS, run_seed=0)
+    before, shared = states(), SharedBatches(sampler, AssignedWork(), ROWS, run_seed=0)
     assert shared.checksum() is None
     assert states() == before
     assert isinstance(deepcopy(shared), Unrepeatable)

@@ -17,7 +17,7 @@ from decoupled_diloco.common.data.corpus import (
 from decoupled_diloco.common.net.frames import pack
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.schema import MAX_COUNT, parse
-from decoupled_diloco.syncer.rounds.division import WorkScheduler
+from decoupled_diloco.syncer.rounds.division import WorkDivision
 from decoupled_diloco.syncer.rounds.membership import Membership
 from hypothesis import given
 from hypothesis import strategies as st
@@ -41,7 +41,7 @@ reports = st.builds(
 @given(st.lists(reports, max_size=4))
 def test_false_reports_leave_an_honest_learner_with_valid_rows(false_reports: list[DataReport]) -> None:
     members = Membership()
-    division = WorkScheduler()
+    division = WorkDivision()
     honest = DataReport(corpus=Corpus(key=0, shards=3), cursors=(None, None), is_waiting=True)
     for false in false_reports:
         for name, report in ("liar", false), ("honest", honest):
@@ -67,4 +67,4 @@ def test_false_reports_leave_an_honest_learner_with_valid_rows(false_reports: li
         assert first
         assert second
         assert all(before[1] <= after[0] for before, after in pairwise(sorted(first + second)))
-        WorkScheduler().restore(reread(division.to_record()), 0.0)
+        WorkDivision().restore(reread(division.to_record()), 0.0)

@@ -33,7 +33,7 @@ def join(driver: RoundsDriver, worker: Worker, epochs_per_step: float = 1 / JOB.
 
 
 def leases(rounds: Rounds) -> dict[str, tuple[Range, ...]]:
-    return {each.name: each.lease.ranges[0] for each in rounds.scheduler.assignments() if each.lease}
+    return {each.name: each.lease.ranges[0] for each in rounds.division.assignments() if each.lease}
 
 
 def report(driver: RoundsDriver, worker: Worker, *trained: Range, steps: int = 1) -> None:
@@ -64,7 +64,7 @@ def test_absurd_speeds_and_rows_beyond_the_end_do_not_count(
     assert 0 < shared.global_step(JOB.steps) <= driver.rounds.clock.t <= limit
     heartbeat = SyncerHeartbeat(run="run", term=1, state="running", t=0, steps=1, step_seconds=0, syncer=1)
     heartbeat = replace(
-        heartbeat, job=shared.job, job_state=shared.state(), assignments=driver.rounds.scheduler.assignments()
+        heartbeat, job=shared.job, job_state=shared.state(), assignments=driver.rounds.division.assignments()
     )
     assert frames.decode(frames.encode(heartbeat)) == heartbeat, "the liars cannot make the heartbeat invalid"
 
