@@ -25,7 +25,7 @@ log = get_logger("learner")
 FORGIVEN_AFTER_STEPS = 100
 """A learner has diverged if it produces non-finite values again within this many steps of a reset."""
 IDLE_SECONDS = 0.02
-"""Interval at which a learner that waits for the final model checks for the syncer's requests for deltas."""
+"""Interval at which a learner that waits for the final model checks for delta requests."""
 _NOT_FINITE = (
     "the loss or the parameters became NaN or infinite, so this learner dropped its unmerged work and continued from "
     "the global model; check the learning rate and the data"
@@ -87,7 +87,7 @@ class BoundaryHandler:
     def handle(self, pending: Boundary, *, is_idle: bool = False) -> None:
         """Count the step. Then raise a pending failure, load the final model, or exchange fragments with the run.
 
-        `is_idle` means that no further step will follow, so requests for deltas are answered without waiting for one.
+        `is_idle` means that no further step will follow, so delta requests are answered without waiting for one.
         """
         self.has_idle_ranks = bool(pending.exhausted)
         if pending.tokens is not None:
@@ -106,7 +106,7 @@ class BoundaryHandler:
             self._report_stopped_run()
 
     def wait_for_end(self, *, has_data: bool) -> None:
-        """Answer the syncer's requests for deltas without training, until the run ends or the learner is preempted.
+        """Answer delta requests without training, until the run ends or the learner is preempted.
 
         A learner that `has_data` also returns if the run needs more steps after all. That happens if it assumed during
         an outage that the run was over (see `RunClock.is_probably_over`), or if it takes over another learner's rows.

@@ -90,8 +90,7 @@ class ModelExchange:
         """Copy and queue for upload each requested fragment that is ready. Return the requests that were answered.
 
         A run ends by requesting all fragments at once, and their copies would take as much memory as the model. So only
-        `room` final requests are answered, or all if it is None. The rest are answered once the network thread has
-        taken the previous copy.
+        `room` final requests are answered, or all if it is None. The rest wait until the network thread takes a copy.
         """
         ready = [request for request in requests if self.counters.may_answer(request, is_idle=is_idle)]
         # A round waits only briefly after its first delta, so all learners must answer in the same order.

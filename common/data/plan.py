@@ -64,8 +64,7 @@ class RowLimit(Record, frozen=True, kw_only=True):
 class SharedJob(Record, frozen=True):
     """The work that the learners divide among themselves.
 
-    Work is measured in positions of the job's map-style dataset or, if it has none, in optimizer steps of the first
-    learner's script.
+    Work is measured in positions of the job's map-style dataset, or else in the first learner's optimizer steps.
     """
 
     steps: PositiveCount

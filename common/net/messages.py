@@ -309,9 +309,7 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
 
 @dataclass(frozen=True, kw_only=True)
 class Hello(Identified, kind="hello"):
-    """Learner or observer -> syncer: a request to join, repeated until a Welcome arrives. The payload is the model's
-    layout (`pack_layout`).
-    """
+    """Learner or observer -> syncer: a join request, repeated until a Welcome. `pack_layout` makes the payload."""
 
     HAS_PAYLOAD: ClassVar[bool] = True
 

@@ -136,7 +136,6 @@ def shards_of(loader: Any) -> Shards[Any] | None:
 
 
 def is_map_style(loader: Any) -> bool:
-    """Whether the loader reads a map-style dataset."""
     return count_rows([loader]) is not None and not is_stream(loader)
 
 

@@ -286,7 +286,7 @@ class OtherRankLockstep(MeshLockstep):
     ) -> None:
         super().__init__(mailbox, [rank_zero], group, split)
         self._open_requests: tuple[DeltaRequest, ...] = ()
-        """The syncer's open requests for deltas. Cached, because rank 0 sends them only when they change."""
+        """The syncer's open delta requests. Cached, because rank 0 sends them only when they change."""
 
     def _ask(self, report: Report, timeout_seconds: float) -> Decision:
         (rank_zero,) = self._streams

@@ -93,10 +93,10 @@ class Outbox:
         self._answered: dict[int, DeltaRequest] = {}
         """The open requests for which a delta has been queued, by round number."""
         self._requested_at: dict[int, float] = {}
-        """When each open request for a delta arrived, by round number."""
+        """When each open delta request arrived, by round number."""
 
     def add_request(self, request: DeltaRequest, now: float) -> None:
-        """Record the syncer's request for a delta. It replaces any earlier request for the same fragment."""
+        """Record the syncer's delta request. It replaces any earlier request for the same fragment."""
         if self.name in request.deferred:
             return
         of_fragment = [known for known in self.requests.values() if known.fragment == request.fragment]

@@ -111,7 +111,7 @@ class PublicModel:
                 self._note_version(copy, version, now)
 
     def note_version(self, fragment: int, version: int, now: float) -> None:
-        """Record the syncer's version of one fragment, from a request for a delta, so a missed update is fetched."""
+        """Record the syncer's version of one fragment, from a delta request, so a missed update is fetched."""
         if fragment < len(self._copies):
             self._note_version(self._copies[fragment], version, now)
 

@@ -30,7 +30,7 @@ class FragmentCounters:
     captured_steps: int = 0
     """The learner's step count when the fragment was last copied for upload, or received a new version."""
     answered: tuple[int, int, int] = (-1, -1, -1)
-    """Identifies the last answered request for a delta, so that none is answered twice: (term, round_id, attempt)."""
+    """Identifies the last answered delta request, so that none is answered twice: (term, round_id, attempt)."""
 
 
 class Counters:

@@ -134,7 +134,7 @@ class TrainingStatus(NamedTuple):
 
 
 class Boundary(NamedTuple):
-    """The training thread's work between two steps: received fragments, requests for deltas, and reasons to stop."""
+    """The training thread's work between two steps: received fragments, delta requests, and reasons to stop."""
 
     arrivals: tuple[Arrival, ...] = ()
     requests: tuple[DeltaRequest, ...] = ()
@@ -340,7 +340,7 @@ class Mailbox:
             return joined
 
     def boundary(self, tokens: int | None = None, *, finite: bool = True) -> Boundary:
-        """Count a step, and take the received fragments. Requests for deltas are returned until they are closed.
+        """Count a step, and take the received fragments. Delta requests are returned until they are closed.
 
         Args:
             tokens: Tokens of the inner step that the learner has taken, or None if there was no step.

@@ -76,7 +76,6 @@ class AssignedWork:
     Attributes:
         job: What this learner's script would do alone.
         sizer: Turns the share into a number of micro-batches, and of rows in each.
-        assignment: The snapshot that was last passed to assign().
         row_queue: The leased, drawn and trained positions of a map-style dataset.
         shard_queues: The same for shards or a stream: one queue for each loader worker of this rank, or just one.
         report: What this learner has read, for its heartbeats; None as long as the script chooses its own rows.

@@ -18,9 +18,7 @@ from .membership import Member, Membership
 
 DRAIN_SECONDS = 30.0
 DRAIN_ATTEMPTS = 4
-"""At the end of a run, a fragment's final round stops waiting for a quorum of deltas after DRAIN_SECONDS, or after
-DRAIN_ATTEMPTS times the usual timeout of a request for deltas, whichever is longer.
-"""
+"""A last round awaits its quorum for DRAIN_SECONDS or DRAIN_ATTEMPTS usual request timeouts, whichever is more."""
 
 RoundState = Literal["running", "draining", "drained"]
 

@@ -17,7 +17,7 @@ SAMPLES = 7
 RTT_SPACING_SECONDS = 0.9 * HEARTBEAT_SECONDS
 """The least time between two round-trip samples. It admits a regular heartbeat that arrives slightly early."""
 PENDING_REQUESTS = 256
-"""How many unanswered requests for deltas are remembered per learner, so that late deltas can still be timed."""
+"""How many unanswered delta requests are remembered per learner, so that late deltas can still be timed."""
 STEP_TIME_TOLERANCE = 2.0
 """A learner's reported step time is overridden if its step counts contradict it by more than this factor."""
 
@@ -55,7 +55,7 @@ class Uplink:
         self._round_trip_at = float("-inf")
         self._uploads: deque[_Upload] = deque(maxlen=SAMPLES)
         self._pending: dict[int, tuple[float, int]] = {}
-        """For each unanswered request for a delta, by ascending round number: (time, parameters in the fragment)."""
+        """For each unanswered delta request, by ascending round number: (time, parameters in the fragment)."""
 
     @property
     def rtt_seconds(self) -> float:
@@ -94,7 +94,7 @@ class Uplink:
         return until
 
     def unanswered_requests(self, before: float) -> int:
-        """Count the requests for deltas that were made after the last answered one, and before the time `before`."""
+        """Count the delta requests that were made after the last answered one, and before the time `before`."""
         return sum(requested_at < before for requested_at, _ in self._pending.values())
 
     def record_rtt(self, seconds: float, now: float) -> None:

@@ -31,7 +31,7 @@ class Latencies:
         self.sync = Ema(share=0.25)
         """Average time to compute a merge (the paper's xi_sync)."""
         self.answer = Ema(share=0.25)
-        """Average time from a round's latest request for deltas until a quorum of them has arrived."""
+        """Average time from a round's latest delta request until a quorum of deltas has arrived."""
         self.hidden_log = Ema(share=0.25)
         """The part of a log write's latency that is hidden by keeping more rounds open."""
         self.log_writes: deque[float] = deque(maxlen=32)

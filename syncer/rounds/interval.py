@@ -35,7 +35,7 @@ The losses of two small jobs suggest 5. The rest allows for a slow link's long j
 REBASED_VALUE = 0.5
 """For choosing the sync interval: the relative value of a step that a rebasing learner takes while a merge is in
 flight. The step is kept, but merged a cycle later. For equal learners, the best interval is then three times the delay
-from a request for deltas until they adopt the merge.
+from a delta request until they adopt the merge.
 """
 MIN_CYCLE_SECONDS = 0.75
 """The default sync interval of a short run lasts at least this long, unless that takes more than USUAL_SYNC_EVERY steps
@@ -80,7 +80,7 @@ class LearnerCost:
         return max(UPLINK_HEADROOM * self.upload, HEADROOM * self.download)
 
     def delay(self, fragments: int) -> float:
-        """Return the global steps from a request for a delta until the learner adopts the merged fragment."""
+        """Return the global steps from a delta request until the learner adopts the merged fragment."""
         return self.step + self.latency + (self.upload + self.download) / fragments
 
     def merge_cost(self, fragments: int, *, rebases: bool) -> float:

@@ -23,9 +23,7 @@ from .membership import Member, compute_weights
 STEP_MARGIN = 1.05
 """Safety factor on a learner's step time when its response time is predicted, since step times vary."""
 RESOLUTION_STEPS = 0.5
-"""Lead times (how early slow learners are asked for deltas) are rounded to multiples of this many global steps, so that
-similar learners share one message.
-"""
+"""Lead times are rounded to multiples of this many global steps, so that similar learners share one request."""
 NOISE_SECONDS = 0.1
 """A round leaves out a learner for its link only if that is too slow by this much, or by RESOLUTION_STEPS if more.
 On a busy machine, the estimates of even a loopback link vary by tens of milliseconds. The round's allowance for jitter
@@ -38,7 +36,7 @@ two equal learners could slow the run without limit; at any other simple fractio
 MIN_LAST_WAIT_SECONDS = 2.0
 """A run's last rounds give slow learners one extra sync interval, but at least this long, to cover scheduling noise."""
 MISSED_REQUESTS = 5
-"""After a learner has missed this many requests for deltas in a row, only one round in this many waits for it."""
+"""After a learner has missed this many delta requests in a row, only one round in this many waits for it."""
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
 

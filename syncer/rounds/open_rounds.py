@@ -28,9 +28,7 @@ from .types import Abandoned, ClosedRound, Contribution, Decision, OpenRound, Re
 FAILED_MERGES = 8
 """The run counts as diverged once one round's merge has produced non-finite values this many times in a row."""
 GRACE_SPREAD = 2.0
-"""A round's wait for more deltas after its quorum (the grace window) is sized for the slowest learner whose step time
-is at most this multiple of the typical one.
-"""
+"""The grace window is sized for the slowest learner whose step time is at most this multiple of the typical one."""
 MAX_LOG_SHARE = 1 / 8
 """Largest share of a cycle for which extra open rounds hide the log's latency. Work on a fragment grows stale while
 its update is in flight, so slower storage lengthens the cycle instead."""
@@ -48,7 +46,7 @@ class _Tally(NamedTuple):
 
 
 class OpenRounds:
-    """Tracks each round from its request for deltas until its merge is durable, at most one per fragment.
+    """Tracks each round from its delta request until its merge is durable, at most one per fragment.
 
     This class owns the open rounds, the held deltas and the latencies. It reads the other parts of `Rounds`, and
     changes none of them, except for each learner's record of requests.
@@ -65,7 +63,6 @@ class OpenRounds:
         outage: Outage,
     ) -> None:
         self.by_fragment: dict[int, OpenRound] = {}
-        """The open round of each fragment that has one, by fragment index."""
         self.last_deltas = HeldLastDeltas(clock.settings, parameters, accounts)
         self.latencies = Latencies()
         self._parameters = parameters

@@ -74,7 +74,7 @@ class OpenRound:
     attempt: int = 1
     attempt_at: float = 0.0
     patience: float = 1.0
-    """The timeout of this request for deltas, as a multiple of the usual one. Retries double it, for slow links."""
+    """The timeout of this delta request, as a multiple of the usual one. Retries double it, for slow links."""
     answers: dict[Who, Contribution] = field(default_factory=dict)
     quorum_at: float | None = None
     closes_at: float | None = None
@@ -123,7 +123,7 @@ class OpenRound:
 
 @dataclass(frozen=True)
 class Requested:
-    """The decision to broadcast a request for deltas, because it is new, is retried, or now addresses more learners."""
+    """The decision to broadcast a delta request, because it is new, is retried, or now addresses more learners."""
 
     round: OpenRound
 
