@@ -1,8 +1,19 @@
 """The open rounds: which deltas they accept, and when they close (arXiv 2604.21428, section 3.2).
 
-A round closes once a quorum has answered, and either everyone that it waits for has answered too, or its grace window
-has passed. Below the quorum, it starts a new attempt with fresh captures. Only a run's last rounds, and those of a
-stopping syncer, can end below the quorum. `settle` makes these decisions.
+A learner has *answered* once its delta has arrived, or if it is *done*: idle, with no unmerged work on the fragment. A
+leaving learner sends its deltas without a request. They are *held* for the next merge, and do not count as answers.
+
+A round that has a quorum of answers, and a delta among them, closes once it is *complete* or its grace window has
+ended. It is complete when everyone that it waits for has answered. Both depend on the kind of round:
+
+    kind of round                    waits for                                     grace window
+    ordinary                         those that it asks, unless optional           equation 3 (grace.py)
+    first after an outage            also stalled and slow ones, for a while       about a sync interval
+    its fragment's last (`drains`)   also lost ones that may return with work      --grace-seconds
+
+Any other round starts a new *attempt* after a timeout: it drops its deltas, and requests them again. It *gives up* only
+if the syncer is stopping, or if training has ended. Held deltas then count toward the quorum, and if that still leaves
+no quorum or no delta, the round is abandoned without a merge. `settle` makes all of these decisions.
 """
 
 from __future__ import annotations
@@ -41,7 +52,6 @@ class _Tally(NamedTuple):
     deltas: list[Contribution]
     """The round's received deltas whose token counts are plausible, sorted by sender."""
     done: set[Who]
-    """Idle learners without unmerged work on the fragment. They count as having answered, with nothing."""
     answered: set[Who]
 
 
@@ -180,7 +190,8 @@ class OpenRounds:
     def settle(self, round_: OpenRound, now: float) -> Iterator[Decision]:
         """Request deltas from the learners whose turn has come, then close, retry or abandon the round if due."""
         asked = {member.who for member in self._members.awaited()} - round_.plan.skipped
-        if len(asked | {answer.who for answer in self._included(round_.answers.values())}) < self._quorum:
+        senders = {answer.who for answer in self._included(round_.answers.values())}
+        if len(asked | senders) < self._quorum:
             # Learners that the plan relied on are gone, so ask everyone else now.
             round_.plan = RoundPlan()
             round_.deferred = dict.fromkeys(round_.deferred, now)
@@ -188,7 +199,6 @@ class OpenRounds:
             yield Requested(round_)
 
         tally = self._tally(round_, asked)
-        # A quorum of only idle learners that are done with the fragment leaves nothing to merge.
         if tally.deltas and self._is_quorum(tally.answered):
             is_complete = self._is_complete(round_, tally, now)
             closes_at = self._grace_deadline(round_, tally, now, is_complete=is_complete)
@@ -197,7 +207,8 @@ class OpenRounds:
             return
 
         # A round can lose its quorum, as when an idle learner leaves. Its deadline is then the retry again.
-        round_.quorum_at = round_.closes_at = None
+        round_.quorum_at = None
+        round_.closes_at = None
         if self._gives_up(round_, tally, now):
             yield from self._close_below_quorum(round_, tally)
         elif now >= round_.retry_at(self.attempt_seconds()):
@@ -208,7 +219,7 @@ class OpenRounds:
     def _tally(self, round_: OpenRound, asked: set[Who]) -> _Tally:
         deltas = self._included(answer for _, answer in sorted(round_.answers.items()) if self.is_credible(answer))
         done = {member.who for member in self._members.awaited() if member.is_done_with(round_.fragment)}
-        return _Tally(asked, deltas, done, answered={delta.who for delta in deltas} | done)
+        return _Tally(asked=asked, deltas=deltas, done=done, answered={delta.who for delta in deltas} | done)
 
     def _included(self, deltas: Iterable[Contribution]) -> list[Contribution]:
         """Drop the deltas of excluded learners, whose work is then overwritten as if they had missed the round."""
@@ -247,20 +258,22 @@ class OpenRounds:
         return {member.who for member in missing if not member.is_done_with(round_.fragment)}
 
     def _grace_deadline(self, round_: OpenRound, tally: _Tally, now: float, *, is_complete: bool) -> float:
-        """Return when a round with a quorum closes. The grace window starts the first time that this is called.
+        """Set and return `closes_at` for a round with a quorum. Normally, the first call starts the grace window.
 
-        A quorum of only those learners that were asked early is the exception. Example: a far learner is asked 1 s
-        early and answers 0.1 s before the round even begins. With a window of 0.3 s from then, the round would close
-        before the near learners, which need up to one step of 0.5 s. So the window provisionally starts when their
-        deltas are due, and starts again with the first of them.
+        While only learners that were asked early have answered, a provisional window applies. Example: a far learner is
+        asked 1 s early and answers 0.1 s before the round even begins. A window of 0.3 s from then would close before
+        the near learners answer, which takes up to one step of 0.5 s. So the provisional window starts when their
+        deltas are due, and the real one replaces it when the first of them arrives.
         """
-        has_only_early_deltas = tally.answered <= round_.plan.leads.keys() and not is_complete
-        if round_.quorum_at is None and not has_only_early_deltas:
-            round_.quorum_at, round_.closes_at = now, self._start_grace_window(round_, now)
-        elif round_.closes_at is None:
+        has_only_early_answers = tally.answered <= round_.plan.leads.keys() and not is_complete
+        if round_.quorum_at is None and not has_only_early_answers:
+            round_.quorum_at = now
+            round_.closes_at = self._start_grace_window(round_, now)
+        elif round_.closes_at is None:  # start the provisional window
             if self.latencies.quorum.value is None:  # or the window would stay at its limit if the others never answer
                 self.latencies.quorum.take(0.0)
             round_.closes_at = max(now, round_.due_at) + max(self._grace_seconds(round_), self._jitter_seconds())
+
         limit = self._clock.settings.grace_seconds
         awaits_return = round_.drains and limit > 0 and self._missing_with_work(round_, now) - tally.answered
         if awaits_return:
@@ -269,29 +282,29 @@ class OpenRounds:
         return round_.closes_at
 
     def _start_grace_window(self, round_: OpenRound, now: float) -> float:
-        """Record that a round has reached its quorum, and return the time until which it waits for more deltas.
+        """Record how long a round took to reach its quorum, and return when its grace window ends.
 
         Example: a round begins at 10 s, and its deltas are due between 10.2 s and 10.6 s. The quorum is in at 10.3 s,
         and equation 3 allows 0.1 s. Closing at 10.4 s would discard most deltas, so the window ends 0.25 s
         after the last ones are due, at 10.85 s (see `jitter_allowance`).
         """
-        expected_from = round_.begins_at + round_.plan.transit
+        first_due_at = round_.begins_at + round_.plan.transit
         self.latencies.answer.take(max(0.0, now - round_.attempt_at))
         is_typical = round_.attempt == 1 and not round_.drains
         if is_typical:
-            self.latencies.quorum.take(max(0.0, now - expected_from))
+            self.latencies.quorum.take(max(0.0, now - first_due_at))
 
         limit = self._clock.settings.grace_seconds
         grace = limit if round_.drains else self._grace_seconds(round_)
-        # The window starts once deltas can arrive, but --grace-seconds counts from the beginning of the round.
+        # The window starts once deltas can arrive, but the limit already counts once the round has begun.
         latest = max(now, round_.begins_at) + limit
-        closes_at = min(max(now, expected_from) + grace, latest)
-        # At the end, the idle pacer answers at once, and would beat equal learners that are in their last step.
-        if not limit and self._ending.state == "running":
-            return closes_at  # --grace-seconds 0 asks for a merge at the quorum
-        if not self._clock.settings.max_lead:
-            return closes_at  # the published method has only equation 3
-        # If the quorum itself is late, the hub may have stalled, which has delayed the other deltas too.
+        closes_at = min(max(now, first_due_at) + grace, latest)
+        # Not after training: the idle pacer then answers at once, and would beat learners that are in their last step.
+        merges_at_quorum = not limit and self._ending.state == "running"
+        is_published_method = not self._clock.settings.max_lead  # which has only equation 3
+        if merges_at_quorum or is_published_method:
+            return closes_at
+        # Also wait until all deltas are overdue. If the quorum was late, a stalled hub may have delayed the rest too.
         return max(closes_at, max(now, round_.due_at) + self._jitter_seconds())
 
     def _jitter_seconds(self) -> float:
@@ -299,7 +312,7 @@ class OpenRounds:
         return min(self._clock.settings.grace_seconds, jitter_allowance(self._clock.step_seconds))
 
     def _grace_seconds(self, round_: OpenRound) -> float:
-        """Return how long a round waits for more deltas after its quorum. After an outage, it is a sync interval."""
+        """Return the length of the grace window after an outage, or else by equation 3; at most --grace-seconds."""
         settings = self._clock.settings
         if round_.follows_outage:
             return min(settings.grace_seconds, max(OUTAGE_SECONDS, self._clock.cycle_seconds))
@@ -324,8 +337,7 @@ class OpenRounds:
         That is one interval, but long enough for every learner to reach a step boundary, and at least twice the usual
         time to a quorum. Otherwise, on a slow link, every answer would arrive after the next attempt began.
 
-        Example: with an interval of 1 s, steps of at most 0.8 s and 0.5 s to a quorum, an attempt lasts 1.6 s. While
-        enough learners are live, `settle` doubles that for each further attempt: 3.2 s, 6.4 s, and so on.
+        Example: with an interval of 1 s, steps of at most 0.8 s and 0.5 s to a quorum, an attempt lasts 1.6 s.
         """
         awaited = self._members.awaited()
         if not (awaited and self._clock.step_seconds):
@@ -334,27 +346,25 @@ class OpenRounds:
         return max(self._clock.interval_seconds, 2 * slowest, 2 * self.latencies.answer.value_or_zero, JITTER_SECONDS)
 
     def _gives_up(self, round_: OpenRound, tally: _Tally, now: float) -> bool:
-        """Whether a round should stop waiting for its quorum. That happens only before a stop or at the run's end."""
+        """Whether a round should stop waiting for its quorum."""
         if self._ending.is_stopping:
-            return self._gives_up_before_stop(round_, tally)
-        if self._ending.state == "draining":
-            return self._gives_up_last_round(round_, tally, now)
+            if not self.last_deltas.of(round_.fragment):
+                return False  # the next syncer repeats the round, and only held deltas would not reach it
+            return self._ending.is_overdue or tally.asked <= tally.answered
+        if self._ending.state == "draining":  # training has ended; this includes rounds that opened before
+            return self._is_out_of_time(round_, tally, now) or self._is_waiting_useless(round_, tally, now)
         return False  # in the middle of a run, a round waits for as long as it takes
 
-    def _gives_up_before_stop(self, round_: OpenRound, tally: _Tally) -> bool:
-        if not self.last_deltas.of(round_.fragment):
-            return False  # the next syncer repeats the round, and only held deltas would not reach it
-        return self._ending.is_overdue or tally.asked <= tally.answered
+    def _is_out_of_time(self, round_: OpenRound, tally: _Tally, now: float) -> bool:
+        """Whether the deadline for the run's last rounds has passed, and applies to this round."""
+        # It does not apply while a quorum of idle learners is there, and too few are done. For example, they may have
+        # taken all their steps in a second, while their uploads take a minute. The run would end without any merge.
+        idle_learners = sum(member.is_idle for member in self._members.awaited())
+        is_work_owed = len(tally.done) < self._quorum <= idle_learners
+        return self._ending.is_out_of_time(self.attempt_seconds(), round_.plan.response, now) and not is_work_owed
 
-    def _gives_up_last_round(self, round_: OpenRound, tally: _Tally, now: float) -> bool:
-        # A run can reach its end without any merge. For example, a quorum of two learners takes all its steps
-        # in a second, and then waits, but their uploads take a minute. They are still there, and they still have work
-        # on this fragment, so the deadline does not apply.
-        idle = sum(member.is_idle for member in self._members.awaited())
-        is_work_owed = len(tally.done) < self._quorum <= idle
-        if self._ending.is_out_of_time(self.attempt_seconds(), round_.plan.response, now) and not is_work_owed:
-            return True
-
+    def _is_waiting_useless(self, round_: OpenRound, tally: _Tally, now: float) -> bool:
+        """Whether everyone that could answer has done so, and waiting for a new learner would save no delta."""
         present = {member.who for member in self._members.live() if not member.is_excluded}
         may_answer = present | self._missing_with_work(round_, now)
         if may_answer - tally.answered:
@@ -367,13 +377,13 @@ class OpenRounds:
     def _close_below_quorum(self, round_: OpenRound, tally: _Tally) -> Iterator[Decision]:
         """End a round that lacks a quorum: merge it if deltas of leaving learners make up the rest, or abandon it."""
         deltas = {delta.who: delta for delta in (*self._held(round_), *tally.deltas)}
-        is_met = self._is_quorum((*deltas, *tally.done))
-        if is_met and deltas:
+        has_quorum = self._is_quorum((*deltas, *tally.done))
+        if has_quorum and deltas:
             yield round_.close(deltas.values())
             return
         del self.by_fragment[round_.fragment]
         self.last_deltas.discard(round_.fragment)
-        yield Abandoned(round_, is_unmet=not is_met)
+        yield Abandoned(round_, is_unmet=not has_quorum)
 
     def is_hopeless(self) -> bool:
         """Whether the present learners cannot complete any open round, so that a stop need not wait for one."""
