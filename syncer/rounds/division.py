@@ -4,12 +4,19 @@ The *job* is the training that the first learner's script would do alone. A lear
 batch, and a last step. A *corpus* is the data that a learner reads: a map-style dataset, shards or a stream. Its rows
 are numbered by *positions*, and a learner's *lease* is the ranges of positions that it reads next.
 
-Example: a job's step has 4 micro-batches of 8 rows. Learner a trains on 24 rows per second, and b on 8. Their shares
-are 3/4 and 1/4 of the batch, so both take one step per second. Leases last for 128 steps: 3,072 rows for a, and 1,024
-for b. If b stalls or leaves, a gets the whole batch, and can take over the rows that b has not reported as trained.
+*Work* is counted in rows of the job's map-style dataset or, if it has none, in the job's steps. A learner's *local
+step* on 1/4 of its script's batch is 1/4 of a *full step*. A learner is *active* if it is live and has advanced lately.
+`update` has four stages. A new share changes their inputs only later, when the learner reports steps that have used it.
 
-This module decides who takes part, and at what speed. syncer/data/progress.py counts the job's remaining work, and
-syncer/data/allocator.py chooses the positions. See docs/method/data.md for the design.
+    _count_work        reported rows and steps          ->  the remaining work (syncer/data/progress.py), who is active
+    _set_read_rates    rows per step, and step times    ->  how fast each corpus is read, and by whom
+    _set_shares        work per second, remaining work  ->  each learner's fraction of the batch, and its last step
+    Allocator.refill   read rates, remaining work       ->  the leases (syncer/data/allocator.py)
+
+Example: a job's step has 4 micro-batches of 8 rows. Learner a trains on 24 rows per second, and b on 8. Their shares
+are 3/4 and 1/4 of the batch, so both take one local step per second. With 32,000 rows to go, each has 1,000 local steps
+left: 750 full steps for a, and 250 for b. Leases last for 128 local steps: 3,072 rows for a, and 1,024 for b. If b
+stalls or leaves, a gets the whole batch, and can take over b's unreported rows. See also docs/method/data.md.
 """
 
 from __future__ import annotations
@@ -56,8 +63,7 @@ class _Worker:
 
     advanced_at: float
     """When the learner last made progress, or was ready to but had no work."""
-    counted_steps: float = 0.0
-    """Its steps that have been counted, in *full steps*: a step on half of the script's batch is half of one."""
+    counted_full_steps: float = 0.0
     counts: ReadCounts = ReadCounts()
     share: JobShare | None = None
     share_at: float = -math.inf
@@ -215,17 +221,17 @@ class WorkDivision:
     def _count_work(self, everyone: list[Member], now: float) -> None:
         """Mark the reported rows as done, and advance the job: by new rows of its map-style dataset, or by steps."""
         trained = defaultdict[int, list[Range]](list)
-        held_rows = {}
+        leased_rows_before = {}
         for member in everyone:
             worker = self._workers[member.who]
             worker.corpus = self._corpus_of(member)
-            report = member.heartbeat.data if member.heartbeat else None
             if worker.corpus is None:
                 continue
             if worker.corpus.key not in self.allocators:
                 self.allocators[worker.corpus.key] = Allocator(worker.corpus)
             allocator = self.allocators[worker.corpus.key]
-            held_rows[member.who] = allocator.leased_rows(member.who)
+            leased_rows_before[member.who] = allocator.leased_rows(member.who)
+            report = member.heartbeat.data if member.heartbeat else None
             if report is None or report is worker.report or self.is_left_out(member):
                 continue
             worker.report = report
@@ -234,34 +240,38 @@ class WorkDivision:
             worker.counts = ReadCounts.total(worker.counts, added)
             allocator.counts = ReadCounts.total(allocator.counts, added)
 
-        job_allocator = self._job_allocator
-        if self.progress is not None and job_allocator is not None:
-            job_allocator.rows_left = math.ceil(self.progress.remaining)
+        self._update_rows_left()
         for key, ranges in trained.items():
             new_rows = self.allocators[key].mark_done(ranges)
-            if self.progress is not None and self.allocators[key] is job_allocator:
+            if self.progress is not None and self.allocators[key] is self._job_allocator:
                 self.progress.credit(new_rows)
         for member in everyone:
-            self._count_steps(member, held_rows.get(member.who, 0), now)
+            self._count_steps(member, leased_rows_before.get(member.who, 0), now)
 
-    def _count_steps(self, member: Member, held_rows: int, now: float) -> None:
-        """Count a learner's new steps, and note whether it has advanced. Its lease had `held_rows` before them."""
+    def _update_rows_left(self) -> None:
+        """Tell the allocator of the job's map-style dataset, if there is one, how many rows the job still needs."""
+        if self.progress is not None and (allocator := self._job_allocator) is not None:
+            allocator.rows_left = math.ceil(self.progress.remaining)
+
+    def _count_steps(self, member: Member, leased_rows_before: int, now: float) -> None:
+        """Note whether a learner has advanced, and credit its new steps to the job unless its rows count instead."""
         worker = self._workers[member.who]
-        new_steps = max(0.0, member.full_steps - worker.counted_steps)
-        worker.counted_steps += new_steps
-        is_ready = member.is_idle or (worker.report is not None and worker.report.is_waiting)
-        has_advanced = new_steps > 0 or is_ready
+        new_full_steps = max(0.0, member.full_steps - worker.counted_full_steps)
+        worker.counted_full_steps += new_full_steps
         reads_map_style = worker.corpus is not None and worker.corpus.is_map_style
-        if worker.corpus is not None and reads_map_style and held_rows:
-            done_rows = held_rows - self.allocators[worker.corpus.key].leased_rows(member.who)
+        if worker.corpus is not None and reads_map_style and leased_rows_before:
+            done_rows = leased_rows_before - self.allocators[worker.corpus.key].leased_rows(member.who)
             # Require half a step's rows, so that reporting a row now and then cannot keep a lease from expiring.
             has_advanced = 2 * done_rows >= self._rows_per_step(member, worker.corpus)
+        else:
+            lacks_work = member.is_idle or (worker.report is not None and worker.report.is_waiting)
+            has_advanced = new_full_steps > 0 or lacks_work
         if has_advanced:
             worker.advanced_at = now
 
         if (progress := self.progress) is None or self.is_left_out(member):
             return
-        work = new_steps * progress.job.step_work(member.epochs_per_step)
+        work = new_full_steps * progress.job.step_work(member.epochs_per_step)
         if self.has_job_data(member):
             progress.passes += work * progress.job.epochs / progress.job.total
         # A learner that has only missed a few heartbeats still gets its work merged.
@@ -284,33 +294,33 @@ class WorkDivision:
     def _find_unassigned(self, everyone: list[Member], now: float) -> set[str]:
         """Return the learners whose links are too slow to be assigned part of the job, if others are working on it."""
         able = [member for member in everyone if member.wants_rows and self.has_job_data(member)]
-        idle_seconds = [now - self._workers[m.who].advanced_at for m in able if m.name not in self.unserved]
-        has_others = min(idle_seconds, default=math.inf) < ABSENT_LEARNER_SECONDS
+        served = [self._workers[member.who] for member in able if member.name not in self.unserved]
+        has_others = any(now - worker.advanced_at < ABSENT_LEARNER_SECONDS for worker in served)
         return {member.name for member in able} & self.unserved if self.progress and has_others else set()
 
     def _batch_share(self, member: Member) -> float:
-        """Return the fraction of its script's batch in a learner's step; an estimate until it has timed one."""
+        """Return the full steps in one local step: as reported or, until the learner has timed one, as expected."""
         if self.progress is None:
             return 1.0
         job = self.progress.job
-        smallest = job.row_limit.fraction / job.accumulation
-        if smallest < 1 and member.step_seconds:
+        smallest_share = job.row_limit.fraction / job.accumulation
+        if smallest_share < 1 and member.step_seconds:
             return member.batch_share
-        return max(1 / self._initial_learners, smallest)
+        return max(1 / self._initial_learners, smallest_share)
 
     def _rows_per_step(self, member: Member, corpus: Corpus) -> float:
-        """Return the rows per step of one reader: the whole learner or, with shards, one loader worker of one rank."""
+        """Return the rows per local step of one reader: the learner or, with shards, one loader worker of one rank."""
         report = member.heartbeat.data if member.heartbeat else None
-        if report is not None and report.corpus is not None:
-            rows = report.counts.rows / max(1, len(report.cursors))
-            if not (rows and member.step_seconds and member.full_steps):
-                return max(rows, UNTIMED_STEP_ROWS)
-            rows /= member.full_steps
-        elif self.progress is not None:
-            rows = self.progress.job.step_work(member.epochs_per_step)
-        else:
-            rows = corpus.shard_rows * min(member.epochs_per_step, 1.0)
-        return rows * self._batch_share(member)
+        if report is not None and report.corpus is not None:  # shards or a stream, whose rate must be measured
+            rows_per_reader = report.counts.rows / max(1, len(report.cursors))
+            if not (rows_per_reader and member.step_seconds and member.full_steps):
+                return max(rows_per_reader, UNTIMED_STEP_ROWS)
+            rows_per_full_step = rows_per_reader / member.full_steps
+        elif self.progress is not None:  # the job's map-style dataset, whose rows are the unit of work
+            rows_per_full_step = self.progress.job.step_work(member.epochs_per_step)
+        else:  # a map-style dataset without a shared job
+            rows_per_full_step = corpus.shard_rows * min(member.epochs_per_step, 1.0)
+        return rows_per_full_step * self._batch_share(member)
 
     def _set_read_rates(
         self, working: list[Member], active: Collection[Who], untimed_step_seconds: float, now: float
@@ -329,7 +339,7 @@ class WorkDivision:
             rates = {}
             for member in learners[key]:
                 rows = self._rows_per_step(member, allocator.corpus)
-                rate = ReadRate(rows, _step_seconds(member, untimed_step_seconds), member.who in preferred)
+                rate = ReadRate(rows, _step_seconds(member, untimed_step_seconds), is_active=member.who in preferred)
                 report = self._workers[member.who].report
                 if report is not None and not allocator.corpus.is_map_style:
                     # A learner that exceeds MAX_READERS gets a lease for no readers, and then raises LimitReached.
@@ -341,7 +351,7 @@ class WorkDivision:
             allocator.set_rates(rates)
 
     def _job_members(self, everyone: list[Member], now: float) -> list[Member]:
-        """Return the learners whose work counts toward the shared job."""
+        """Return the learners that get a share of the job."""
         eligible = [member for member in everyone if self.has_job_data(member) and not member.is_excluded]
         if all(member.is_out_of_data or now - member.heard_at >= ABSENT_LEARNER_SECONDS for member in eligible):
             # Nobody will train on the job's rows anymore. Steps on other data count instead, so that the run ends.
@@ -356,8 +366,8 @@ class WorkDivision:
         untimed_step_seconds: float,
         now: float,
     ) -> None:
-        """Replan the job for these learners, and give each a part of the remaining work that suits its speed."""
-        previous = {who: worker.share for who, worker in self._workers.items()}
+        """Give the `sharing` learners shares by their speeds, so that the `active` ones finish the job together."""
+        previous_shares = {who: worker.share for who, worker in self._workers.items()}
         for worker in self._workers.values():
             worker.share = None
         if not sharing:
@@ -365,14 +375,13 @@ class WorkDivision:
         paces = {}
         for member in sharing:
             batch_share = self._batch_share(member)
-            work = progress.job.step_work(member.epochs_per_step) * batch_share
-            speed = work / _step_seconds(member, untimed_step_seconds)
-            paces[member.who] = Pace(speed, batch_share, is_timed=member.step_seconds > 0)
+            work_per_local_step = progress.job.step_work(member.epochs_per_step) * batch_share
+            speed = work_per_local_step / _step_seconds(member, untimed_step_seconds)
+            paces[member.who] = Pace(speed=speed, batch_share=batch_share, is_timed=member.step_seconds > 0)
+        # Inactive learners keep a share, but get no further steps. If none is active, all are treated as if they were.
         advancing = {member.who: paces[member.who] for member in prefer(sharing, lambda member: member.who in active)}
-
-        progress.replan(list(advancing.values()))
-        if (allocator := self._job_allocator) is not None:
-            allocator.rows_left = math.ceil(progress.remaining)
+        progress.replan(list(advancing.values()))  # changes the remaining work if the job `keeps_steps`
+        self._update_rows_left()
 
         total_speed = math.fsum(pace.speed for pace in advancing.values())
         timed_speed = math.fsum(pace.speed for pace in advancing.values() if pace.is_timed) or total_speed
@@ -380,28 +389,30 @@ class WorkDivision:
         is_starting = not progress.passes and len(self._workers) < self._initial_learners
         divides_rows = progress.job.divides_rows(self._initial_learners if is_starting else len(advancing))
         fractions = {who: min(1.0, pace.speed / total_speed) for who, pace in paces.items()}
-        if divides_rows:
+        if divides_rows:  # these are damped, because fewer rows per step can make a learner look slower still
             fractions |= zip(advancing, row_fractions([pace.speed for pace in advancing.values()]), strict=True)
+
+        seconds_left = progress.remaining / total_speed
         for member in sharing:
             worker = self._workers[member.who]
             pace = paces[member.who]
-            steps_left = progress.remaining / total_speed / _step_seconds(member, untimed_step_seconds)
             has_work = member.who in advancing and progress.remaining > 0
-            whole_steps = max(1, math.ceil(steps_left - 1e-6)) if has_work else 0
+            exact_local_steps = seconds_left / _step_seconds(member, untimed_step_seconds)
+            local_steps_left = max(1, math.ceil(exact_local_steps - 1e-6)) if has_work else 0
             worker.share = JobShare(
                 speedup=min(max(1.0, timed_speed / pace.speed), progress.job.steps),
                 batch_fraction=1 / self._initial_learners if is_starting else fractions[member.who],
-                counted_steps=min(worker.counted_steps, MAX_COUNT),
-                last_step=min(worker.counted_steps + whole_steps * pace.batch_share, MAX_COUNT),
+                counted_steps=min(worker.counted_full_steps, MAX_COUNT),
+                last_step=min(worker.counted_full_steps + local_steps_left * pace.batch_share, MAX_COUNT),
                 divides_rows=divides_rows,
             )
             worker.share_at = now
             # Announce a new share at once, and also more steps for a learner that has stopped after its last one.
-            before = previous[member.who]
+            previous = previous_shares[member.who]
             reads_map_style = worker.corpus is not None and worker.corpus.is_map_style
-            has_more_steps = before is not None and worker.share.last_step > before.last_step
+            has_more_steps = previous is not None and worker.share.last_step > previous.last_step
             is_resumed = member.is_idle and not reads_map_style and has_more_steps
-            self.refills += before is None or is_resumed
+            self.refills += previous is None or is_resumed
 
     def _forget_unused_corpora(self) -> None:
         """Of the corpora that nobody reads, keep the job's own, and the MAX_UNUSED_CORPORA that were read most."""
@@ -419,7 +430,7 @@ class WorkDivision:
             site=self._site,
             allocators=tuple(allocator.to_record() for allocator in self.allocators.values()),
             workers=tuple(
-                SavedWorker(who=who, counted_steps=worker.counted_steps, counts=worker.counts, share=worker.share)
+                SavedWorker(who=who, counted_steps=worker.counted_full_steps, counts=worker.counts, share=worker.share)
                 for who, worker in self._workers.items()
             ),
         )
@@ -430,11 +441,10 @@ class WorkDivision:
         self._initial_learners = saved.initial_learners
         self._site = saved.site
         self.allocators = {record.corpus.key: Allocator.from_record(record) for record in saved.allocators}
-        if self.progress is not None and (allocator := self._job_allocator) is not None:
-            allocator.rows_left = math.ceil(self.progress.remaining)  # or learners that have finished would go on
+        self._update_rows_left()  # or learners that have finished would go on
         for worker in saved.workers:
             self._workers[worker.who] = _Worker(
-                advanced_at=now, counted_steps=worker.counted_steps, counts=worker.counts, share=worker.share
+                advanced_at=now, counted_full_steps=worker.counted_steps, counts=worker.counts, share=worker.share
             )
 
     def continue_streams(self, saved: SavedDivision) -> None:
