@@ -5,6 +5,14 @@ a map-style dataset, shuffled                  leased rows                      
 a map-style dataset, with any other sampler    leased batches of that sampler        batch_sampler.py
 `Shards`, or any other stream                  a corpus of shards                    streams.py, reader.py
 anything else                                  nothing; it only gets another seed    loaders.py
+
+A stream is described as a `Source`: shards that can be opened separately, and a key. Learners with the same key divide
+the shards, and those in the same shard skip each other's rows. Of private streams, only `Shards` are leased.
+
+the stream is                                  its shards are     its key depends on
+`Shards`                                       its own            the data's hash and, if private, the learner's name
+`datasets` with separable files, on one rank   groups of files    the number of files, and the first rows
+any other                                      one: all of it     the first rows, of every rank that reads it
 """
 
 from __future__ import annotations
@@ -320,7 +328,7 @@ class Feed:
     def _list_batches(self, loader: Any, positions: int, cleanup: ExitStack) -> bool:
         """Make the loader read the leased part of its own sampler's batches, if their order is repeatable."""
         base = loaders.unwrap(loader)
-        if any(isinstance(each, RunSampler) and each.is_shared for each in loaders.samplers_of(base)):
+        if any(isinstance(sampler, RunSampler) and sampler.is_shared for sampler in loaders.samplers_of(base)):
             return True  # the script has called Session.sampler() itself
         if loaders.is_dispatched(loader) or not loaders.can_list(base):
             return False
@@ -348,65 +356,70 @@ class Feed:
         *,
         skips_trained: bool,
     ) -> None:
+        """Make `loader` yield the leased part of its stream. See divide() for the arguments."""
         if self.work.shard_queues:
             raise SettingError("a session reads one stream; call steps() once, or join the streams into one loader")
         lockstep = self._lockstep
-        learners = self._initial_learners()
-        step_batches = accumulation * (1 if getattr(loader, "split_batches", False) else lockstep.data_world_size)
+        learners = self._initial_learners()  # a collective, so it comes before any rank returns
+        batches_per_step = accumulation * (1 if getattr(loader, "split_batches", False) else lockstep.data_world_size)
         reads_per_batch = 1
-        if loaders.is_dispatched(loader):
+        if loaders.is_dispatched(loader):  # the first rank reads for all, as if it were the only one
             self._dispatches_pieces = lockstep.group is not None and self._may_divide_rows(loader)
             if lockstep.group is not None and lockstep.group.rank() > 0:
                 return
             reads_per_batch = lockstep.data_world_size
             lockstep = Lockstep(self._link.mailbox)
+
+        # The script keeps iterating over `base`, whose batches will come from this copy.
         base = loaders.unwrap(loader)
         original = copy(base)
         collator = PieceCollator(base) if self._may_divide_rows(loader) else None
-        if collator is not None:
+        if collator is not None:  # each batch becomes a list of smaller pieces (row_division.py)
             vars(original).update(collate_fn=collator)
             prefetched = [[[None, batch]] for batch in prefetched]
-        shards = loaders.shards_of(base)
-        files = streams.count_files(original) if shards is None and lockstep.group is None else 1
 
         script_steps = (self.work.assignment.job or self._settings).steps
-        trained_steps = round(script_steps * self._settings.start_step / self._settings.steps) if skips_trained else 0
-        if shards is not None:
+        checkpoint_script_steps = round(script_steps * self._settings.start_step / self._settings.steps)
+        skipped_steps = checkpoint_script_steps if skips_trained else 0
+        if (shards := loaders.shards_of(base)) is not None:
             source = self._source_of_shards(
-                original, shards, lockstep, learners, step_batches=step_batches, trained_steps=trained_steps
+                original, shards, lockstep, learners, batches_per_step=batches_per_step, skipped_steps=skipped_steps
             )
-        elif files > 1:
-            source = streams.source_of_files(original, files, learners=learners, resumes=trained_steps > 0)
+        elif lockstep.group is not None:
+            source = self._source_of_rank(original, prefetched)
+            batches_per_step = accumulation  # the ranks share their positions, so only one rank's batches count
+        elif (files := streams.count_files(original)) > 1:
+            source = streams.source_of_files(original, files, learners=learners, resumes=skipped_steps > 0)
         else:
             source = streams.source_of_batches(original, prefetched)
-            if lockstep.group is not None:  # each rank has a stream of its own, and all read the same positions
-                key = streams.checksum_of(self._gather(source.corpus.key))
-                source = replace(source, corpus=source.corpus.replace(key=key))
-                step_batches = accumulation
-        source = replace(source, max_passes=max_passes)
 
-        reader = ShardReader(source, self._link, lockstep, self._timer, self._warnings)
+        reader = ShardReader(replace(source, max_passes=max_passes), self._link, lockstep, self._timer, self._warnings)
         cleanup.callback(reader.close)
-        corpus = reader.open()
+        run_corpus = reader.open()
         if shards is not None:
-            streams.check_same_shards(source.corpus, corpus)
-        if not corpus.shard_rows:
-            reader.start(trained_steps * step_batches * source.items_per_batch * source.corpus.item_rows)
+            streams.check_same_shards(source.corpus, run_corpus)
+        if not run_corpus.shard_rows:  # only endless shards have this length, and they skip by `Corpus.skipped_rows`
+            reader.start(skipped_steps * batches_per_step * source.items_per_batch * source.corpus.item_rows)
 
-        # DataLoader forbids ordinary assignments. A subclass's own __iter__() still gets to process the batches.
-        reads_rows = streams.reads_rows(base) and (shards is not None or files > 1)
-        read_epoch = partial(streams.read_epoch, reader, original, reads_rows=reads_rows)
+        read_epoch = partial(streams.read_epoch, reader, original, reads_rows=source.reads_rows)
         if collator is not None:
             self._row_divider = self._new_row_divider(accumulation, reads_per_batch)
             fewest = partial(lockstep.agree_on_data, decide=min)
             pieces = PieceReader(collator, base.batch_size, self._row_divider, fewest)
             read_epoch = partial(pieces.read, read_epoch, len(base) if loaders.count_rows([base]) else None)
+        # DataLoader forbids ordinary assignments. A subclass's own __iter__() still gets to process the batches.
         cleanup.callback(vars(base).pop, "_get_iterator")
         vars(base)["_get_iterator"] = read_epoch
         if isinstance(base, DataLoader):
             cleanup.callback(vars(base).update, persistent_workers=base.persistent_workers)
             vars(original).update(persistent_workers=False)
             vars(base).update(persistent_workers=False, _iterator=None)
+
+    def _source_of_rank(self, loader: Any, prefetched: Sequence[Any]) -> Source[Any]:
+        """Describe this rank's own stream. All ranks get one key, and read the same positions of their streams."""
+        source = streams.source_of_batches(loader, prefetched)
+        key = streams.checksum_of(self._gather(source.corpus.key))
+        return replace(source, corpus=source.corpus.replace(key=key))
 
     def _source_of_shards(
         self,
@@ -415,24 +428,26 @@ class Feed:
         lockstep: Lockstep,
         learners: int,
         *,
-        step_batches: int,
-        trained_steps: int,
+        batches_per_step: int,
+        skipped_steps: int,
     ) -> Source[Any]:
+        """Describe `Shards`. Endless ones are cut to a length at which they hold the rest of the job together."""
         me = self._link.me
         if not (me.shares_data or self.has_fixed_name):
             raise SettingError(_NAMELESS)
         sharers = learners if me.shares_data else 1
-        if (shared := self.work.assignment.job) is None:
-            job_steps: float = self._settings.steps * sharers
+        if (job := self.work.assignment.job) is None:  # each learner takes all of the run's steps
+            total_full_steps: float = self._settings.steps * sharers
         else:
-            job_steps = shared.steps * (max(1.0, shared.step_divisor(learners)) if shared.keeps_steps else 1)
+            total_full_steps = job.steps * (max(1.0, job.step_divisor(learners)) if job.keeps_steps else 1)
+        fraction_left = 1 - self._settings.start_step / self._settings.steps
         ranks = lockstep.data_world_size * sharers
         source = streams.source_of_shards(
             loader,
             shards,
             key=streams.checksum_of(me.data_hash if me.shares_data else (me.name, me.data_hash)),
-            job_batches=math.ceil(job_steps * (1 - self._settings.start_step / self._settings.steps) * step_batches),
-            trained_batches=trained_steps * step_batches,
+            job_batches=math.ceil(total_full_steps * fraction_left * batches_per_step),
+            trained_batches=skipped_steps * batches_per_step,
             max_readers=min(shards.count, MAX_READERS // 4) // ranks,  # the rest is for learners that join later
         )
         probes = streams.probe(shards) if me.shares_data else ()

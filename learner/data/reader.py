@@ -58,6 +58,8 @@ class Source(Generic[T]):
     open_shard: Callable[[Corpus, int], Iterable[T]]
     """Returns the items of a shard, given the run's corpus and the shard's number across passes."""
     items_per_batch: int = 1
+    reads_rows: bool = False
+    """Whether the items are rows, which the loader has yet to collate."""
     readers: int = 1
     """The number of shards that this process reads at a time, in turns."""
     first_reader: int = 0

@@ -85,6 +85,7 @@ def source_of_shards(
             corpus=corpus,
             open_shard=lambda _, number: shards.open_shard(number % shards.count),
             items_per_batch=batch_size,
+            reads_rows=reads_rows(loader),
         )
 
     def open_in_worker(_: Corpus, number: int) -> Iterator[Any]:
@@ -167,7 +168,7 @@ def source_of_files(loader: Any, files: int, *, learners: int, resumes: bool) ->
     batch_size = loader.batch_size or 1
     corpus = Corpus(key=checksum_of((files, checksums)), shards=shards)
     if reads_rows(loader):
-        return Source(corpus=corpus, open_shard=open_shard, items_per_batch=batch_size)
+        return Source(corpus=corpus, open_shard=open_shard, items_per_batch=batch_size, reads_rows=True)
     return Source(
         corpus=corpus.replace(item_rows=batch_size), open_shard=open_shard, cuts_batches=shards > 1 and batch_size > 1
     )
