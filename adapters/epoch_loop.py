@@ -8,8 +8,13 @@ reports the optimizer step that has happened since, and decides whether to end t
             ...
         validate(model)         global weights unless they are stale; in the last epoch, the final ones
 
-Scripts compute rates and table indices from a batch's index, so a pass also ends after `len(loader)` batches. A learner
-that takes more steps than its peers would then get ever further ahead of the run, so it takes larger batches instead.
+A *pass* is one iteration over the loader. It counts as training if gradients are enabled and the epoch has not had an
+optimizer step yet. Any other pass reads the undivided loader. Progress is measured in *script steps*, those that the
+script would take alone. Scripts compute rates and indices from a batch's index, so a pass also ends after `len(loader)`
+batches, and a learner that gets ahead of the run takes larger batches.
+
+Example: an epoch has 100 steps of one batch, and a learner is in epoch 2, counting from 0. Its pass ends when the run
+reaches step 300, even after 60 batches. If it has had 100 batches when the run is at 290, it begins epoch 3 early.
 """
 
 from __future__ import annotations
@@ -264,27 +269,27 @@ class _RunLoop(EpochLoop):
         self._rates = LoopRates(training, optimizers, scheduler)
         self._resumed_epochs = resumed_epochs
         self._steps_per_epoch = job.steps_per_epoch
-        self._steps_to_limit = training.script_steps - resumed_epochs * job.steps_per_epoch
+        self._script_steps_left = training.script_steps - resumed_epochs * job.steps_per_epoch
         """The steps until the script's own counter reaches its end. That counts those that a scaler skips too."""
         self._epoch_batches = len(loader)
         self._accumulation = min(job.accumulation, len(loader))
         self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
         self._has_begun = False
-        self._index = 0
-        """The current epoch, counting from 0."""
-        self._evaluated_run_step = -math.inf
-        """The run's step at the end of the latest pass that trained."""
+        self._epoch_index = 0
+        self._evaluated_script_step = -math.inf
+        """The run's progress at the end of the latest pass that trained."""
         self._checksums = self._checksum_weights()
-        """Those of the weights that the script was last given between passes."""
-        self._may_train = False
+        """The checksums of the weights that the script was last given between passes."""
+        self._awaits_training = False
         """Whether the current epoch has not had an optimizer step yet, so that the next pass may be its training."""
         self._pass: object | None = None
-        """Identifies the pass that is in progress. Between passes, the weights for evaluation are swapped in."""
+        """Identifies the training pass that is in progress, if any."""
         self._step = _Step(deque())
-        self._unchecked_steps: float = CHECKED_STEPS
-        """How many more steps may differ from the declared accumulation; infinite once one has matched it."""
+        self._checks_left: float = CHECKED_STEPS
+        """The steps within which one must match the declared accumulation; infinite once one has."""
 
         self._swap = training.cleanup.enter_context(ExitStack())
+        """Holds the weights for evaluation between training passes. Closing it restores the local weights."""
         self._whole_loader = loaders.copy_loader(loader)
         training.compare_rows(loader)
         loaders.reseed_workers(loader, self.session.data_seed)
@@ -320,23 +325,23 @@ class _RunLoop(EpochLoop):
         if self._have_weights_changed():
             _fail(_LOADED_AFTER_JOIN)
         last = len(self._numbers) - 1
-        self._index = min(self._training.script_step // self._steps_per_epoch, last)
+        self._epoch_index = min(self._training.script_step // self._steps_per_epoch, last)
         self.session.adapter.check_model_copies()
-        missed_epochs = self._index - self._resumed_epochs
-        self._rates.begin(self._numbers[self._index], missed_epochs, is_restored=self._resumed_epochs > 0)
+        missed_epochs = self._epoch_index - self._resumed_epochs
+        self._rates.begin(self._numbers[self._epoch_index], missed_epochs, is_restored=self._resumed_epochs > 0)
         while True:
-            self._may_train = True
-            yield self._numbers[self._index]
+            self._awaits_training = True
+            yield self._numbers[self._epoch_index]
             self._end_pass()  # the script may still hold its iterator
-            self._may_train = False
+            self._awaits_training = False
             has_left_before_step = self._step.batches > 0 and not self._has_stepped()
             if has_left_before_step:  # as after `if len(batch) < BATCH_SIZE: break`
                 self._training.feed.note_unstepped(self._step.batches, ends_epoch=True)
             self._training.exit_if_preempted()
-            if self._index == last:
+            if self._epoch_index == last:
                 break
             # The last epoch always runs, because scripts save their model in it.
-            self._index = last if self.session.finished else self._index + 1
+            self._epoch_index = last if self.session.finished else self._epoch_index + 1
         self._finish()
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
@@ -362,43 +367,49 @@ class _RunLoop(EpochLoop):
         self._training.exit_if_preempted()
 
     def _is_epoch_over(self, batches: int) -> bool:
-        """Whether to end the pass after `batches` batches and a step. The run's end usually ends the last one first."""
-        run_step = self._training.script_step
-        script_steps = self._training.script_steps
-        own_step = self._own_step(batches)
-        if self._index == len(self._numbers) - 1:
-            is_last_own_step = 0 <= own_step - script_steps < 1
-            may_leave = PEERS_FRACTION if self._training.feed.work.has_peers else NEGLIGIBLE_FRACTION
-            return is_last_own_step and script_steps - run_step <= max(SLACK_STEPS, may_leave * script_steps)
-        is_run_stretched = not self.session.adapter.shares_job and self.session.progress.steps > script_steps
-        if batches >= self._epoch_batches and not is_run_stretched:
+        """Whether to end the pass after `batches` batches and a step."""
+        run_script_step = self._training.script_step
+        if self._epoch_index == len(self._numbers) - 1:
+            return self._is_last_epoch_over(batches, run_script_step)
+        is_long_run = not self.session.adapter.shares_job and self.session.progress.steps > self._training.script_steps
+        if batches >= self._epoch_batches and not is_long_run:  # a run that outlasts the script needs longer passes
             return True
+        has_run_left_epoch = run_script_step // self._steps_per_epoch > self._epoch_index
         # A learner that has slept through several epochs catches up by half an epoch at a time. With one step in each,
         # it would evaluate nearly the same weights again and again, which looks like a plateau.
-        has_run_advanced = run_step - self._evaluated_run_step >= self._steps_per_epoch / 2
-        return has_run_advanced and run_step // self._steps_per_epoch > self._index
+        has_run_advanced = run_script_step - self._evaluated_script_step >= self._steps_per_epoch / 2
+        return has_run_left_epoch and has_run_advanced
 
-    def _own_step(self, batches: int) -> float:
+    def _is_last_epoch_over(self, batches: int, run_script_step: int) -> bool:
+        """Whether the script is at its last step, and the run is nearly done. Otherwise the run's end ends the pass."""
+        script_steps = self._training.script_steps
+        is_at_last_step = 0 <= self._own_script_step(batches) - script_steps < 1
+        tolerance = PEERS_FRACTION if self._training.feed.work.has_peers else NEGLIGIBLE_FRACTION
+        is_run_nearly_done = script_steps - run_script_step <= max(SLACK_STEPS, tolerance * script_steps)
+        return is_at_last_step and is_run_nearly_done
+
+    def _own_script_step(self, batches: int) -> float:
         """Return the step that the script would derive from the epoch's number and the pass's `batches`."""
-        return self._index * self._steps_per_epoch + batches * self._steps_per_epoch / self._epoch_batches
+        return self._epoch_index * self._steps_per_epoch + batches * self._steps_per_epoch / self._epoch_batches
 
     def _scale_rows(self, batches: int) -> None:
-        """Enlarge the next batches if this learner is ahead of the run: by a tenth if by 10 of the next 100 steps."""
-        own_step = self._own_step(batches)
-        lead = own_step + SLACK_STEPS - self._training.script_step
-        horizon = min(max(CATCH_UP_STEPS, self._steps_per_epoch), self._training.script_steps - own_step)
-        self._training.sizer.row_scale = 1 + max(0.0, lead) / max(1.0, horizon)
+        """Enlarge the next batches if this learner is ahead of the run: by 10% to lose a lead of 10 steps in 100."""
+        own_script_step = self._own_script_step(batches)
+        lead_steps = own_script_step + SLACK_STEPS - self._training.script_step
+        catch_up_steps = min(max(CATCH_UP_STEPS, self._steps_per_epoch), self._training.script_steps - own_script_step)
+        self._training.sizer.row_scale = 1 + max(0.0, lead_steps) / max(1.0, catch_up_steps)
 
     # --- passes over the loader --------------------------------------------------------------------------------------
     def _read(self, read_share: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Yield the batches of one pass of the script's loader. `read_share()` reads up to an epoch of leased rows."""
-        is_evaluation = not (self._may_train and torch.is_grad_enabled())
+        is_evaluation = not (self._awaits_training and torch.is_grad_enabled())
         if is_evaluation:
             yield from self._whole_loader
             return
         self._load_local_weights()
         self._training.exit_if_preempted()
-        self._pass = this_pass = object()
+        this_pass = object()
+        self._pass = this_pass
         self._begin_step()
         try:
             yield from self._train(read_share)
@@ -406,17 +417,17 @@ class _RunLoop(EpochLoop):
             if self._pass is this_pass:
                 self._end_pass()
             raise
-        is_last_training = self._index == len(self._numbers) - 1 and not self._may_train
+        is_last_training = self._epoch_index == len(self._numbers) - 1 and not self._awaits_training
         if is_last_training:
             self._training.finish(stopped_early=False)
         self._training.exit_if_preempted()
         self._end_pass()
 
     def _train(self, read_share: Callable[[], Iterator[Any]]) -> Iterator[Any]:
-        """Yield batches until an optimizer step ends the epoch. There is always one, since scripts divide by them."""
+        """Yield batches until a step ends the epoch. If the script never steps, the pass ends with the loader."""
         batches = 0
-        while True:
-            has_stepped = False
+        while True:  # the loader may run out before the epoch is over
+            has_trained = False
             for batch in read_share():
                 batches += 1
                 self._step.newest_batches.append(batch)
@@ -426,45 +437,46 @@ class _RunLoop(EpochLoop):
                 if not self._has_stepped():
                     self._training.feed.note_unstepped(self._step.batches)
                     continue
-                has_stepped = True
+                has_trained = True
                 # A script that resumes may skip to its place in the epoch. Reading afresh gives those rows back.
                 has_skipped_ahead = not self.session.local_steps and self._step.batches > self._accumulation
                 self._check_step()
                 if has_skipped_ahead:
                     self._step.batches = self._accumulation
-                self._may_train = False
+                self._awaits_training = False
                 self._report_step()
                 if not self._training.active or self._is_epoch_over(batches):
                     return
                 self._scale_rows(batches)
                 if has_skipped_ahead:
                     break
-            if not has_stepped:  # the script has evaluated on its loader
+            if not has_trained:  # the script has only evaluated on its loader
                 if not self.session.local_steps and self._have_weights_changed():
                     _fail(_NO_STEPS)
                 return
 
     def _end_pass(self) -> None:
-        """If a pass is in progress, load the weights that the script should evaluate."""
+        """End the training pass, if one is in progress, and load the weights that the script should evaluate."""
         if self._pass is None:
             return
         self._pass = None
         # If the script has left the pass after a step, that may be an exception on this rank only. Reporting the step
         # would wait for the other ranks, so it is put off, unless the script has reached its own limit.
         if self._has_stepped():
-            self._may_train = False
-            if self._steps_to_limit <= self._attempted_steps():
+            self._awaits_training = False
+            if self._script_steps_left <= self._attempted_steps():
                 self._report_step()
                 self._training.finish(stopped_early=False)
         if self.session.finished:
             self.session.finish()  # undoes any step after the run's end
         elif self._training.active:
             self._swap.enter_context(self._training.weights.for_evaluation())
-        if not self._may_train:
-            self._evaluated_run_step = self._training.script_step
+        if not self._awaits_training:
+            self._evaluated_script_step = self._training.script_step
         self._checksums = self._checksum_weights()
 
     def _load_local_weights(self) -> None:
+        """Undo the swap for evaluation, and report the step that _end_pass() may have put off."""
         if self._pass is None and self._have_weights_changed():
             self._training.warn("weights_replaced", _WRITE_DISCARDED)
         self._swap.close()
@@ -485,11 +497,13 @@ class _RunLoop(EpochLoop):
         self._rates.begin_step()
 
     def _has_stepped(self) -> bool:
-        if self.session.finished:  # the session no longer counts steps
+        """Whether an optimizer has stepped on the batches in `_step`."""
+        if self.session.finished:  # the session no longer counts steps, so assume the declared accumulation
             return self._step.batches >= self._accumulation
         return self._step.batches > 0 and self.session.adapter.has_stepped
 
     def _attempted_steps(self) -> int:
+        """Return the script steps in `_step`: more than one if a gradient scaler has skipped some."""
         return math.ceil(self._step.batches / self._accumulation)
 
     def _check_step(self) -> None:
@@ -497,17 +511,17 @@ class _RunLoop(EpochLoop):
         if self.session.finished:
             return
         is_whole = self._step.batches == self._accumulation
-        is_first_of_epoch = self._may_train  # with `if index % n == 0`, that one has a single batch for any n
+        is_first_of_epoch = self._awaits_training  # with `if index % n == 0`, that one has a single batch for any n
         if not is_first_of_epoch:
-            self._unchecked_steps = math.inf if is_whole else self._unchecked_steps - 1
-        if not self._unchecked_steps:
+            self._checks_left = math.inf if is_whole else self._checks_left - 1
+        if not self._checks_left:
             _fail(_OTHER_ACCUMULATION.format(actual=self._step.batches, declared=self._accumulation))
         if is_whole:
             self._rates.end_whole_step()
 
     def _report_step(self) -> None:
         step = self._step
-        self._steps_to_limit -= self._attempted_steps()
+        self._script_steps_left -= self._attempted_steps()
         if self._training.active:
             skipped = [None] * (step.batches - len(step.newest_batches))  # by a scaler; their rows are used up too
             self._training.count_batches([*skipped, *step.newest_batches])
@@ -577,8 +591,7 @@ _OTHER_ACCUMULATION = (
 _STEP_OUTSIDE = (
     "the optimizer stepped outside the epoch's pass over the loader that join_epochs() was given, so the run would "
     "lose that step. Train on that same object, once per epoch, with gradients enabled, and step before asking for the "
-    "next batch. Remove any prefetcher that reads ahead. For any other loop, see "
-    "`diloco docs step-loop`"
+    "next batch. Remove any prefetcher that reads ahead. For any other loop, see `diloco docs step-loop`"
 )
 _COUNTED_BATCHES = (
     "In a run, an epoch can have fewer batches than len(loader). If the script calls next() for each of them, use "
