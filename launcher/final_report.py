@@ -25,7 +25,6 @@ from ..common.printable import first_names, printable
 from ..common.process.stdio import echo
 from ..common.run.evaluation import EVALUATOR, Evaluation, from_evaluator, is_evaluation_loss
 from ..common.run.folder import REPORTED_PART, VERSION_ZERO, RunFolder, display_path
-from ..common.run.metrics import RunMetrics
 from ..common.units import bit_rate, rounded_time, size
 from ..monitor.alerts import advice_alerts, describe_early_end
 from ..monitor.checkpoints import read_checkpoints
@@ -209,7 +208,7 @@ def _save_verdict(folder: RunFolder) -> None:
     summary = folder.summary()
     view.read()
     if summary and (alert := view.verdict.alert):
-        summary["warnings"] = {**RunMetrics.read(summary).warnings, "loss": alert.message}
+        summary["warnings"] = {**summary.get("warnings", {}), "loss": alert.message}
         write_text(folder.path / "summary.json", json.dumps(summary, indent=1) + "\n")
 
 

@@ -14,20 +14,12 @@ from typing import Any
 from ..common.config import check_name
 from ..common.errors import DilocoError, SettingError
 from ..common.files import LineTail
-from ..common.model_warnings import MODEL_WARNINGS
 from ..common.printable import printable
 from ..common.registry.client import connect
-from ..common.registry.registry import list_runs, read_status
+from ..common.registry.registry import StoredStatus, list_runs, read_status
 from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, parse_evaluations, saved_at
-from ..common.run.metrics import (
-    ADDITIVE,
-    FORGOTTEN,
-    LearnerMetrics,
-    LoggedValue,
-    RunMetrics,
-    newest_logged,
-    read_logged,
-)
+from ..common.run.metrics import ADDITIVE, FORGOTTEN, LearnerMetrics, LoggedValue, RunMetrics, Status
+from ..common.schema import to_builtins
 from ..common.units import rounded_time
 from ..syncer.status.advice import advise, lasting_warnings
 from ..syncer.status.estimates import TimeLeft, total_speed, training_loss
@@ -55,8 +47,6 @@ SYNCER_METRICS = (
     "alone_tokens",
 )
 """The syncer's metrics that `--json` passes on unchanged."""
-NOTES = 3
-"""Maximum number of problems, such as invalid values in Redis, that `RunStatus.trouble` lists."""
 STALE_SECONDS = 10.0
 """Age at which the values in Redis are outdated; a syncer rewrites them each second."""
 HUNG_SECONDS = 60.0
@@ -200,7 +190,7 @@ class RunStatus:
             "learners": [row.work() | row.contribution() | {"stall_share": _stall_share([row])} for row in learners],
             "val_loss_first": first,
             "val_loss_last": last,
-            **({"logged": {name: each._asdict() for name, each in self.logged.items()}} if self.logged else {}),
+            **({"logged": to_builtins(self.logged)} if self.logged else {}),
             **({"missing_work": metrics.missing_work} if metrics.missing_work else {}),
             "warnings": lasting_warnings(metrics, learners),
             "faults": self.faults,
@@ -270,7 +260,7 @@ class RunSource:
         self._tail = LineTail(folder.evaluations_file) if folder else None
         self._last = RunStatus(metrics=RunMetrics(run=run, state="starting"))
         self._time_left = TimeLeft()
-        self._stored: Mapping[str, Any] = {}
+        self._stored = StoredStatus()
         """The last reading in which Redis had the run."""
         self._updated_at: float | None = None
         """The syncer's last write to Redis, in Unix seconds by its clock."""
@@ -293,7 +283,7 @@ class RunSource:
             if self._has_ended and folder.is_finished():
                 return _summarized(folder, local)  # its syncer may still be waiting for learners to leave
             if self._has_ended or not folder.is_up():
-                self._stored = {}  # a resumed run starts with an empty Redis
+                self._stored = StoredStatus()  # a resumed run starts with an empty Redis
                 return _ended(folder, local)
             if (url := str(folder.run_map().get("redis", ""))) and "***" not in url:
                 self._url = url  # a resumed run has a new Redis
@@ -305,13 +295,13 @@ class RunSource:
             if folder and folder.is_finished():  # Redis has exited
                 return _summarized(folder, local)
             return replace(self._last, **local, tokens_per_second=None, seconds_left=None, trouble=str(error))
-        if stored["run"]:
-            self._stored = stored
-        elif folder and folder.is_finished():
+        if stored.status is None and folder and folder.is_finished():
             return _summarized(folder, local)
-        self.live_url = self._url
         # If Redis has lost the run, a live syncer writes it again at once. Otherwise, the last values become outdated.
-        self._last = self._from_redis(self._stored or stored, local)
+        if stored.status or stored.notes:
+            self._stored = stored
+        self.live_url = self._url
+        self._last = self._from_redis(self._stored, local)
         return self._last
 
     def _read_evaluations(self) -> list[dict[str, Any]]:
@@ -325,43 +315,40 @@ class RunSource:
             self._evaluations = self._evaluations + parse_evaluations(lines)  # earlier statuses keep the old list
         return self._evaluations
 
-    def _from_redis(self, stored: Mapping[str, Any], local: Mapping[str, Any]) -> RunStatus:
-        notes = stored["notes"]
-        # The other warnings are derived from the metrics, as they are for a summary.
-        warnings = {kind: stored["warnings"].get(kind) for kind in MODEL_WARNINGS}
-        defaults = {"state": "starting", "step": 0, "steps_total": 0}
-        metrics = RunMetrics.read({**defaults, **stored["run"], "run": self.run, "warnings": warnings})
-        learners = [LearnerMetrics.read({**row, "name": name}) for name, row in sorted(stored["learners"].items())]
-        here = [row for row in learners if row.host == socket.gethostname() and row.state != "left"]
-        pids = {row.name: row.pid for row in here} | local.get("processes", {})
-        age = self._age(stored["run"].get("updated_at"))
-        written_at = stored["run"].get("updated_at") or time.time()
-        silent_seconds = {name: written_at - row.get("last_seen", 0) for name, row in stored["learners"].items()}
+    def _from_redis(self, stored: StoredStatus, local: Mapping[str, Any]) -> RunStatus:
+        status = stored.status
+        if status is None:
+            is_starting = self.folder is not None and self.folder.is_up()
+            state = "unknown" if stored.notes else "starting"
+            trouble = "; ".join(stored.notes) or ("" if is_starting else NOT_IN_REDIS.format(self.run))
+            metrics = RunMetrics(run=self.run, state=state, step=0, steps_total=0)
+            return RunStatus(metrics=metrics, trouble=trouble, **_with_processes(local, ()))
+        metrics = replace(status.run, run=self.run)
+        notes = stored.notes
+        written_at = stored.updated_at or status.at
+        age = self._age(written_at)
+        silent_seconds = {row.name: written_at - (row.heard_at or 0) for row in status.learners}
         # A separate thread writes to Redis, even if the main loop hangs. That loop would mark silent learners as lost.
-        loop_age = min((silent_seconds[row.name] for row in learners if row.state == "live"), default=0.0)
-        if age > STALE_SECONDS and metrics.state not in OVER:
+        loop_age = min((silent_seconds[row.name] for row in status.learners if row.state == "live"), default=0.0)
+        if age > STALE_SECONDS and not metrics.is_over:
             notes = [STALE.format(rounded_time(age)), *notes]
             metrics = replace(metrics, state="unknown")
-        elif loop_age > HUNG_SECONDS and metrics.state == "running" and stored["run"].get("updated_at"):
+        elif loop_age > HUNG_SECONDS and metrics.state == "running":
             notes = [HUNG.format(rounded_time(loop_age)), *notes]
             metrics = replace(metrics, state="unknown")
-        if not stored["run"] and not (self.folder and self.folder.is_up()):
-            notes = [NOT_IN_REDIS.format(self.run), *notes]
         return RunStatus(
             metrics=metrics,
-            learners=learners,
-            logged=newest_logged(learners),
+            learners=status.learners,
+            logged=status.logged,
             silent_seconds=silent_seconds,
-            tokens_per_second=total_speed(metrics, learners),
+            tokens_per_second=total_speed(metrics, status.learners),
             seconds_left=self._time_left.update(metrics),
-            trouble="; ".join([*notes[:NOTES], *([f"and {len(notes) - NOTES} more"] if len(notes) > NOTES else [])]),
-            **{**local, "processes": {name: pid for name, pid in pids.items() if _exists(pid)}},
+            trouble="; ".join(notes),
+            **_with_processes(local, status.learners),
         )
 
-    def _age(self, updated_at: float | None) -> float:
+    def _age(self, updated_at: float) -> float:
         """Return the seconds since the syncer last wrote to Redis, corrected for the estimated clock offset."""
-        if updated_at is None:
-            return 0.0
         now = time.time()
         if updated_at != self._updated_at:  # written since the previous reading, which may be hours ago
             self._clock_offset = min(max(self._clock_offset, self._read_at - updated_at), now - updated_at)
@@ -379,16 +366,10 @@ def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     summary = folder.summary()
     settings = folder.setup().settings
     state = "finished" if summary.get("state") == "finished" else "stopped"
-    return RunStatus(
-        metrics=RunMetrics.read({"steps_total": settings.steps, **summary, "state": state, "run": settings.run}),
-        learners=[
-            LearnerMetrics.read({**row, "state": "lost" if row.get("state") == "lost" else "left"})
-            for row in summary.get("learners", ())
-            if row["name"] != FORGOTTEN
-        ],
-        logged=read_logged(summary.get("logged")),
-        **local,
-    )
+    status = Status.from_json({"steps_total": settings.steps, **summary, "state": state, "run": settings.run})
+    listed = [row for row in status.learners if row.name != FORGOTTEN]
+    learners = [replace(row, state="lost" if row.state == "lost" else "left") for row in listed]
+    return RunStatus(metrics=status.run, learners=learners, logged=status.logged, **local)
 
 
 def _ended(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
@@ -443,6 +424,13 @@ def _read_files(folder: RunFolder, evaluations: Sequence[Mapping[str, Any]]) -> 
         "faults": run_map.get("faults"),
         "processes": run_map.get("processes", {}) if folder.is_up() else {},
     }
+
+
+def _with_processes(local: Mapping[str, Any], learners: Sequence[LearnerMetrics]) -> dict[str, Any]:
+    """Add the learners on this machine to the processes in `local`, and drop those that have exited."""
+    here = [row for row in learners if row.host == socket.gethostname() and row.state != "left"]
+    pids = {row.name: row.pid for row in here} | local.get("processes", {})
+    return {**local, "processes": {name: pid for name, pid in pids.items() if _exists(pid)}}
 
 
 def find_source(run: str, redis: str | None, *, may_wait: bool = False) -> RunSource:

@@ -205,8 +205,8 @@ def _evaluations(status: RunStatus, samples: Sequence[Record]) -> tuple[str, Cur
         for each, point in logged
         if each == name and isinstance(point, list) and len(point) == 2 and finite(point[0]) is not None
     }
-    if name in status.logged:
-        curve.setdefault(*status.logged[name])
+    if newest := status.logged.get(name):
+        curve.setdefault(newest.step, newest.value)
     points = sorted(curve.items(), key=lambda point: point[0])
     return name, points, points[-1][1] if points else None
 

@@ -205,7 +205,9 @@ def progress_panel(status: RunStatus) -> RenderableType:
 def _logged(status: RunStatus) -> list[tuple[str, str, int]]:
     """Return the name, value and step of each logged metric, losses first."""
     ordered = sorted(status.logged.items(), key=lambda item: ("loss" not in item[0].lower(), item[0]))
-    return [(printable(name), "NaN" if value is None else f"{value:.4g}", step) for name, (step, value) in ordered]
+    return [
+        (printable(name), "NaN" if last.value is None else f"{last.value:.4g}", last.step) for name, last in ordered
+    ]
 
 
 def logged_rows(status: RunStatus) -> Iterator[tuple[str, str]]:

@@ -327,7 +327,7 @@ class Syncer:
             saved_at = self.writer.saved_at and round(self.writer.saved_at, 3)
             run = replace(status.run, leader=process_name(), saved_at=saved_at, save_error=self.writer.last_error)
             validation_loss = self._evaluator_loss or leader.status.logged.evaluation_loss()
-            self.telemetry.publish_status(status._replace(run=run), self.config.directory.parent, validation_loss)
+            self.telemetry.publish_status(replace(status, run=run), self.config.directory.parent, validation_loss)
 
     def _take_evaluations(self, core: SyncerCore) -> None:
         """Pass the best and the newest of the evaluator's unread results to the core. A restart rereads them all."""

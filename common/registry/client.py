@@ -235,7 +235,7 @@ def _commands(keys: RedisKeys) -> list[tuple[object, ...]]:
     """Return a sample of each Redis command that the syncer uses, for checking permissions."""
     learner = keys.learner("a")
     fragment = keys.fragment(0)
-    hashes = (keys.run, keys.warnings, keys.metrics, learner, keys.learner_metrics("a"), fragment)
+    hashes = (keys.run, keys.warnings, keys.metrics, keys.status, learner, keys.learner_metrics("a"), fragment)
     return [
         ("GET", keys.term),
         ("SETNX", keys.term, 0),

@@ -21,6 +21,8 @@ class RedisKeys:
         """HASH: the message of each current warning."""
         self.metrics = self._prefix + "metrics"
         """HASH: all of the run's metrics, for programs."""
+        self.status = self._prefix + "status"
+        """HASH: the whole status as one document in the field `json`, for `diloco status` and the dashboard."""
         self.learners = self._prefix + "learners"
         """ZSET: learner -> last seen, in unix seconds by the syncer's clock."""
         self.fragments = self._prefix + "fragments"

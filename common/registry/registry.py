@@ -6,6 +6,7 @@ values, and a thread (writer.py) writes them. docs/reference/redis.md explains e
 
 from __future__ import annotations
 
+import json
 import math
 import re
 import threading
@@ -14,13 +15,12 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
-from ..errors import SettingError
 from ..printable import printable
-from ..run.metrics import TEXTS
+from ..run.metrics import Status
 from .client import FAILURES, connect, connected, explain, is_wrong_type, wrong_type_advice
 from .keys import PREFIX, RedisKeys
 from .writer import COUNTER, HISTORY_RECORDS, RegistryContent, RegistryWriter, parse_counter
@@ -31,11 +31,12 @@ KEPT_EVENTS = 1_000
 """Maximum number of events that wait while Redis does not answer, and that are written again after a loss of the
 stream; the newest are kept."""
 TEXT_CHARACTERS = 1_000
+OLDER_SYNCER = (
+    "this Redis has no current status document, probably because the syncer has version 0.10.0 or earlier; "
+    "install the hub's version here, or run `redis-cli HGETALL {}`"
+)
 
-_INTEGER = re.compile(r"-?[0-9]{1,20}")
-_REAL = re.compile(r"-?[0-9]{1,40}(\.[0-9]{1,40})?(e[+-]?[0-9]{1,4})?")
-_TEXTS = {"kind", "learner", "learners", "reason", "message", *TEXTS}
-"""Fields that are text, even if their value looks like a number. All other fields of a hash are numbers."""
+_UNIX_TIME = re.compile(r"[0-9]{1,12}(\.[0-9]{1,9})?")
 _FRAGMENTS_AT_ONCE = 256
 
 
@@ -58,6 +59,12 @@ class Registry:
             connect(url)  # a malformed URL is an error of the caller, not of the thread
             self._writer = RegistryWriter(url, self._keys, self._snapshot, self.event, log)
             self._writer.start()
+
+    def publish_document(self, status: Status) -> None:
+        """Replace the document that `read_status` returns."""
+        text = status.encode()
+        with self._lock:
+            self._values[self._keys.status] = {"json": text}
 
     def publish_run(self, **fields: Value) -> None:
         """Update these metrics of the run, and keep the others. None and non-finite numbers become empty."""
@@ -133,10 +140,7 @@ class Registry:
 
     def stored_versions(self) -> dict[int, int]:
         """Return the version of each fragment that Redis has, or {} if it does not answer within a second."""
-        rows = self._read(lambda view: view.fragments(self._keys)) or {}
-        return {
-            p: parse_counter(row["version"]) for p, row in rows.items() if COUNTER.fullmatch(row.get("version", ""))
-        }
+        return self._read(lambda view: view.versions(self._keys)) or {}
 
     def close(self) -> None:
         """Flush pending values to Redis and stop the writer thread. Waits at most 3 s."""
@@ -158,15 +162,18 @@ class Registry:
                     self._log.warning("registry_unreadable", reason=note)
 
 
-def read_status(url: str, run: str, events: int = 50) -> dict[str, Any]:
-    """Read the status of `run` from Redis.
+class StoredStatus(NamedTuple):
+    """The result of `read_status`. All fields are empty for a run that is not in Redis."""
 
-    Numbers are parsed, and unknown values are None. Values that no run writes are omitted, with a note.
+    status: Status | None = None
+    updated_at: float | None = None
+    """Unix time of the syncer's last write. A separate thread writes, so this advances even if the main loop hangs."""
+    notes: Sequence[str] = ()
+    """Messages that say what could not be read, and what to do."""
 
-    Returns:
-        {"run": {field: value}, "term": int, "learners": {name: {"last_seen": float, field: value}},
-        "fragments": {p: {field: value}}, "events": [{"at", "kind", field: value}] (oldest first),
-        "warnings": {kind: message}, "notes": [message]}. Everything is empty for a run that is not in Redis.
+
+def read_status(url: str, run: str) -> StoredStatus:
+    """Read and validate the status document of `run`.
 
     Raises:
         PeerLost: Redis does not respond.
@@ -175,30 +182,19 @@ def read_status(url: str, run: str, events: int = 50) -> dict[str, Any]:
     keys = RedisKeys(run)
     with connected(url) as client:
         view = _RedisView(client)
-        run_row, warnings, term, members, stream = view.read(
-            [
-                ("hgetall", keys.metrics),
-                ("hgetall", keys.warnings),
-                ("get", keys.term),
-                ("zrange", keys.learners, 0, -1, False, True),
-                ("xrevrange", keys.events, "+", "-", events),
-            ]
-        )
-        seen = {name: score for name, score in members or () if view.is_name(keys, name)}
-        learners = view.read([("hgetall", keys.learner_metrics(name)) for name in seen])
-        fragments = view.fragments(keys)
-    return {
-        "run": view.values(keys.metrics, run_row),
-        "warnings": {kind: message[:TEXT_CHARACTERS] for kind, message in (warnings or {}).items()},
-        "term": parse_counter(term),
-        "learners": {
-            name: view.values(keys.learner_metrics(name), row) | {"last_seen": seen[name]}
-            for name, row in zip(seen, learners, strict=True)
-        },
-        "fragments": {fragment: view.values(keys.fragment(fragment), row) for fragment, row in fragments.items()},
-        "events": [_values(row) for _, row in reversed(stream or ())],
-        "notes": view.notes,
-    }
+        times, text = view.read([("hmget", keys.metrics, "started_at", "updated_at"), ("hget", keys.status, "json")])
+    started_at, updated_at = times or (None, None)
+    try:
+        status = None if text is None else Status.from_json(json.loads(text, object_hook=_displayable))
+    except (ValueError, RecursionError) as error:
+        note = f"{keys.status} is invalid ({error}); if the run does not write it again, delete it"
+        return StoredStatus(notes=[note, *view.notes])
+    # An older syncer writes only the hashes, and leaves any document of a newer predecessor in place.
+    is_from_older_syncer = started_at is not None and (status is None or started_at != _text(status.run.started_at))
+    if is_from_older_syncer:
+        return StoredStatus(notes=view.notes or [OLDER_SYNCER.format(keys.run)])
+    valid_time = _UNIX_TIME.fullmatch(updated_at or "")
+    return StoredStatus(status=status, updated_at=float(valid_time[0]) if valid_time else None, notes=view.notes)
 
 
 def read_history(url: str, run: str, after: float) -> list[str]:
@@ -233,37 +229,15 @@ class _RedisView:
             for command, reply in zip(commands, pipe.execute(raise_on_error=False), strict=True)
         ]
 
-    def fragments(self, keys: RedisKeys) -> dict[int, dict[str, str]]:
-        """Read each fragment's hash. Their number is unknown, so read in batches until one is empty."""
-        found: dict[int, dict[str, str]] = {}
+    def versions(self, keys: RedisKeys) -> dict[int, int]:
+        """Read each fragment's version. Their number is unknown, so read in batches until one is empty."""
+        found: dict[int, int] = {}
         for start in count(0, _FRAGMENTS_AT_ONCE):
-            rows = self.read([("hgetall", keys.fragment(start + i)) for i in range(_FRAGMENTS_AT_ONCE)])
-            found |= {start + i: row for i, row in enumerate(rows) if row}
-            if not any(rows):
+            texts = self.read([("hget", keys.fragment(start + i), "version") for i in range(_FRAGMENTS_AT_ONCE)])
+            found |= {start + i: int(text) for i, text in enumerate(texts) if COUNTER.fullmatch(text or "")}
+            if not any(texts):
                 break
         return found
-
-    def values(self, key: str, row: Mapping[str, str] | None) -> dict[str, Any]:
-        """Parse a hash's fields. A numeric field that holds text becomes None, and is reported in `notes`."""
-        values = _values(row)
-        invalid = sorted(name for name, value in values.items() if isinstance(value, str) and name not in _TEXTS)
-        if invalid:
-            more = f" and {len(invalid) - 3} more" if len(invalid) > 3 else ""
-            named = ", ".join(name[:40] for name in invalid[:3]) + more
-            self.notes.append(
-                f"in {key} {named} should be a number and is left out; if the run does not write it again, delete it"
-            )
-        return values | dict.fromkeys(invalid)
-
-    def is_name(self, keys: RedisKeys, name: str) -> bool:
-        try:
-            keys.learner_metrics(name)
-        except SettingError:
-            self.notes.append(
-                f"in {keys.learners} {name[:40]!r} is not a learner's name and is left out; remove it (ZREM)"
-            )
-            return False
-        return True
 
     def _checked_reply(self, key: str, reply: Any) -> Any:
         if is_wrong_type(reply):
@@ -289,18 +263,11 @@ def _text(value: Value) -> str:
     return printable(str(value)[:TEXT_CHARACTERS])
 
 
-def _values(row: Mapping[str, str] | None) -> dict[str, Any]:
-    return {name: _value(name, text) for name, text in (row or {}).items()}
-
-
-def _value(name: str, text: str) -> int | float | str | None:
-    """Parse the text of the field `name`. Returns None for a number that was unknown or not finite."""
-    if name in _TEXTS:
-        return text[:TEXT_CHARACTERS]
-    if not text:
-        return None
-    if _INTEGER.fullmatch(text):
-        return int(text)
-    if _REAL.fullmatch(text):
-        return number if math.isfinite(number := float(text)) else None
-    return text[:TEXT_CHARACTERS]
+def _displayable(fields: dict[str, Any]) -> dict[str, Any]:
+    """Shorten and escape the texts of a JSON object, and replace its non-finite numbers with None."""
+    for name, value in fields.items():
+        if isinstance(value, str):
+            fields[name] = printable(value[:TEXT_CHARACTERS])
+        elif isinstance(value, float) and not math.isfinite(value):
+            fields[name] = None
+    return fields

@@ -2,7 +2,8 @@
 
 A Redis that was flushed, restarted or frozen, or that lost a key, is therefore complete again within a second of
 recovering. The transaction is conditional on the term in Redis, so a deposed syncer cannot overwrite its successor.
-Only the hashes of former learners are left out while they are unchanged and present, since there can be hundreds.
+Only the hashes of former learners, and the status document that lists them, are left out while they are unchanged and
+present, since there can be hundreds.
 """
 
 from __future__ import annotations
@@ -83,8 +84,8 @@ class RegistryWriter(threading.Thread):
         self._client: Any = None
         self._written_names: dict[str, frozenset[str]] = {}
         """For each key: the fields or members that may have been written to Redis."""
-        self._former: dict[str, Mapping[str, str]] = {}
-        """The hashes of former learners as of the last write, by key; empty unless that write succeeded."""
+        self._skippable: dict[str, Mapping[str, str]] = {}
+        """The status document and former learners' hashes as of the last write, by key; empty unless it succeeded."""
         self._confirmed_events = 0
         """Number of events known to have reached Redis."""
         self._sent = 0
@@ -127,8 +128,8 @@ class RegistryWriter(threading.Thread):
 
     def _write(self) -> tuple[list[str], int]:
         """Write one snapshot. Return the keys that had vanished from Redis, and the number of dropped events."""
-        written = self._former
-        self._former = {}
+        written = self._skippable
+        self._skippable = {}
         self._client = self._client or connect(self._url)
         # A Redis that resumes after a freeze still executes the commands of an abandoned connection. It does so before
         # it answers this, so older values cannot overwrite newer ones, and no event is written twice.
@@ -143,14 +144,18 @@ class RegistryWriter(threading.Thread):
         self._sent = snapshot.event_count
         self._sent_at = snapshot.events[-1]["at"] if kept else ""
         history = self._missing_history(snapshot.history)
-        former = {key: fields for key, fields in snapshot.values.items() if fields.get("state") in ("left", "lost")}
-        skipped = self._up_to_date(former, written)
+        skippable = {
+            key: fields
+            for key, fields in snapshot.values.items()
+            if key == self._keys.status or fields.get("state") in ("left", "lost")
+        }
+        skipped = self._up_to_date(skippable, written)
         with self._client.pipeline(transaction=True) as pipe:
             self._begin(pipe, snapshot.values)
             if history:
                 pipe.zadd(self._keys.history, history).zremrangebyrank(self._keys.history, 0, -HISTORY_RECORDS - 1)
             vanished = self._execute(pipe, snapshot.values, events, skipped)
-        self._former = former
+        self._skippable = skippable
         self._confirmed_events = self._sent
         self._history_at = max(history.values(), default=self._history_at)
         if is_stream_lost:

@@ -39,7 +39,7 @@ from ..printable import printable
 from ..schema import Record
 from . import stored
 from .evaluation import EvaluationRow
-from .metrics import TEXTS, LearnerMetrics, RunMetrics
+from .metrics import Status
 
 Part = Literal["A", "B"]
 TUNING_PART: Part = "A"
@@ -234,18 +234,12 @@ class RunFolder:
     def summary(self) -> dict[str, Any]:
         """Return the syncer's metrics, or {} unless the run finished or stopped. Raise SettingError if invalid."""
         content = self._read("summary.json", missing={})
-        learners = content.get("learners", [])
-        if not isinstance(learners, list) or not all(isinstance(row, dict) and row.get("name") for row in learners):
-            self._check("summary.json", ["learners"])
-        metrics = [RunMetrics.read(content), *map(LearnerMetrics.read, learners)]
-        known = [(name, value) for each in metrics for name, value in vars(each).items() if value is not None]
-        known = [(name, value) for name, value in known if name not in ("logged", "warnings")]  # checked by `read`
-        invalid = [name for name, value in known if not isinstance(value, str if name in TEXTS else int | float)]
-        invalid += [name for name, value in known if isinstance(value, int) and abs(value) > 1e100]
-        invalid += [
-            name for name, kind in (("t", int), ("state", str)) if not isinstance(content.get(name, kind()), kind)
-        ]
-        self._check("summary.json", invalid)
+        try:
+            Status.from_json({"run": "", "state": "", **content})
+        except ValueError as error:
+            self._check("summary.json", [str(error)])
+        if not isinstance(content.get("t", 0), int):
+            self._check("summary.json", ["t"])
         return content
 
     def is_finished(self) -> bool:

@@ -1,17 +1,23 @@
-"""Metrics of a run and its learners. Names and units are the same in Redis, summary.json and `--json`."""
+"""The status document: the metrics of a run and its learners.
+
+The syncer publishes a `Status` to Redis while it runs, and saves the last one as summary.json. Both have the same
+layout, and `Status.from_json` validates both. Names and units are also the same in the Redis hashes and in `--json`.
+"""
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from itertools import chain, zip_longest
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
+import msgspec
 from typing_extensions import Self
 
 from ..net.messages import MAX_METRIC_NAMES
+from ..schema import Count, Record, to_builtins
+from . import stored
 from .evaluation import is_evaluation_loss
 
 WHILE_UP = {"while_up": True}
@@ -35,32 +41,17 @@ ADDITIVE = (
     "since_first_step_seconds",
 )
 """The metrics that are added up for a group of former learners. `RunMetrics` has those of the forgotten ones."""
+MAX_INTEGER = 10**100
+"""Limit of an integer in a status. JSON has none, but the views calculate with floats, which would overflow."""
 
 
-class LoggedValue(NamedTuple):
+class LoggedValue(Record, frozen=True):
     """One value that a learner has passed to session.log()."""
 
-    step: int
+    step: Count
     """Global step at the call."""
     value: float | None
     """None if it was NaN or infinite."""
-
-
-def logged_fields(logged: Mapping[str, LoggedValue]) -> dict[str, float | None]:
-    """Return the fields of a learner's hash in Redis that hold its logged values."""
-    steps = {f"logged_step:{name}": each.step for name, each in logged.items()}
-    return {f"logged:{name}": each.value for name, each in logged.items()} | steps
-
-
-def read_logged(values: object) -> dict[str, LoggedValue]:
-    """Parse the `logged` entry of summary.json, skipping invalid values."""
-    logged = {}
-    for name, row in values.items() if isinstance(values, dict) else ():
-        if isinstance(row, dict) and isinstance(row.get("step"), int):
-            value = row.get("value")
-            is_finite = isinstance(value, int | float) and abs(value) <= sys.float_info.max
-            logged[name] = LoggedValue(row["step"], value if is_finite else None)
-    return logged
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,11 +73,6 @@ class _StoredMetrics:
     """Bytes that learners sent, counted at their sockets."""
     bytes_down: int | None = None
     """Bytes that learners received, counted at their sockets."""
-
-    @classmethod
-    def read(cls, values: Mapping[str, Any]) -> Self:
-        """Build the metrics from a Redis hash or an object in summary.json. Missing fields become None."""
-        return cls(**{f.name: values.get(f.name) for f in fields(cls)})
 
     def lasting(self) -> dict[str, Any]:
         """Return the metrics that summary.json stores."""
@@ -250,14 +236,6 @@ class RunMetrics(_StoredMetrics):
     started_at: float | None = field(default=None, metadata=WHILE_UP)
     """Unix seconds of this syncer's start."""
 
-    @classmethod
-    def read(cls, values: Mapping[str, Any]) -> Self:
-        warnings = values.get("warnings")
-        if not isinstance(warnings, dict):
-            warnings = {}
-        valid = {kind: message for kind, message in warnings.items() if message and isinstance(message, str)}
-        return super().read({**values, "warnings": valid})
-
     @property
     def is_over(self) -> bool:
         """Whether the run has finished or was stopped."""
@@ -349,15 +327,6 @@ class LearnerMetrics(_StoredMetrics):
     """The newest value of each metric that the learner has passed to session.log()."""
 
     @classmethod
-    def read(cls, values: Mapping[str, Any]) -> Self:
-        logged = {}
-        for key, value in values.items():
-            kind, _, name = key.partition(":")
-            if kind == "logged" and isinstance(step := values.get(f"logged_step:{name}"), int):
-                logged[name] = LoggedValue(step, value if isinstance(value, int | float) else None)
-        return super().read({**values, "logged": logged})
-
-    @classmethod
     def of_group(cls, name: str, sums: Mapping[str, Any]) -> Self:
         """Build one row for several former learners, from the sums of their ADDITIVE metrics."""
         settled = sums["tokens_merged"] + sums["tokens_lost"]
@@ -394,13 +363,40 @@ class LearnerMetrics(_StoredMetrics):
         return {name: getattr(self, name) or 0 for name in ("name", "local_steps", "tokens_reported", "tokens_merged")}
 
 
-class Status(NamedTuple):
+@dataclass(frozen=True)
+class Status:
     """A snapshot of the run's and the learners' metrics, which the syncer publishes with each heartbeat."""
 
     at: float
-    """Unix time of the snapshot."""
+    """Unix time of the snapshot; 0 in summary.json."""
     run: RunMetrics
     learners: Sequence[LearnerMetrics] = ()
+    logged: Mapping[str, LoggedValue] = field(default_factory=dict)
+    """The newest value of each metric that any learner, present or former, has passed to session.log()."""
+
+    @classmethod
+    def from_json(cls, content: object) -> Self:
+        """Validate an untrusted status, in which the run's metrics are at the top level. Raises ValueError."""
+        top_level = stored.convert(content, dict)
+        status = stored.convert({"at": 0, **top_level, "run": top_level}, cls)
+        for metrics in (status.run, *status.learners):
+            for name, value in vars(metrics).items():
+                if isinstance(value, int) and abs(value) > MAX_INTEGER:
+                    raise ValueError(f"`{name}` is out of range")
+        return status
+
+    def encode(self) -> str:
+        """Return the whole status as JSON."""
+        content = vars(self.run) | {"at": self.at, "learners": self.learners, "logged": self.logged}
+        try:
+            return msgspec.json.encode(content).decode()  # much faster than `json`, with hundreds of learners
+        except (UnicodeEncodeError, TypeError):  # a file name that is not valid UTF-8, or a scalar from NumPy
+            return stored.encode(content).decode()
+
+    def lasting(self) -> dict[str, Any]:
+        """Return the part of the status that summary.json stores."""
+        learners = [learner.lasting() for learner in self.learners]
+        return self.run.lasting() | {"learners": learners, "logged": to_builtins(self.logged)}
 
 
 def make_room(values: dict[str, Any], name: str) -> bool:
@@ -452,7 +448,3 @@ def _take_turns(wanted: Mapping[tuple[str, ...], list[str]]) -> list[str]:
     queues = [wanted.get((), []), *(_take_turns(groups[part]) for part in sorted(groups))]
     turns = filter(None, chain.from_iterable(zip_longest(*queues)))
     return list(dict.fromkeys(turns))[:MAX_METRIC_NAMES]
-
-
-TEXTS = {f.name for kind in (RunMetrics, LearnerMetrics) for f in fields(kind) if str(f.type).startswith("str")}
-"""The metrics that are text; all others are numbers."""

@@ -92,7 +92,7 @@ def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
         | {"tokens_per_second": status.tokens_per_second, "seconds_left": status.seconds_left},
         "worth": describe_worth(status.metrics),
         "learners": [_learner(row, status.metrics) for row in status.learners],
-        "logged": status.logged,
+        "logged": {name: [newest.step, newest.value] for name, newest in status.logged.items()},
         "main_loss": {"cause": main_cause_of_loss(status.metrics), "message": status.main_loss},
         "alerts": [asdict(alert) for alert in (*status.alerts, *_past_alerts(status, records))],
     }

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from ...common.errors import Malformed
 from ...common.net.messages import METRICS_SECONDS, Metrics
 from ...common.run.evaluation import is_evaluation_loss
-from ...common.run.metrics import LoggedValue, make_room, merge_logged, read_logged
+from ...common.run.metrics import LoggedValue, make_room, merge_logged
 
 INTERVAL_SECONDS = METRICS_SECONDS / 2
 BURST_SECONDS = 15.0
@@ -55,14 +54,14 @@ class LoggedMetrics:
             self._of_run = None
         return accepted
 
-    def to_json(self) -> dict[str, Any]:
+    def of_run(self) -> dict[str, LoggedValue]:
         """Return the run's metrics, each with its value at the highest step."""
         if self._of_run is None:
             self._of_run = merge_logged(self._newest | {"": self._earlier})
-        return {name: logged._asdict() for name, logged in sorted(self._of_run.items())}
+        return dict(sorted(self._of_run.items()))
 
-    def restore(self, rows: Mapping[str, Any]) -> None:
-        self._earlier = read_logged(rows)
+    def restore(self, values: Mapping[str, LoggedValue]) -> None:
+        self._earlier = dict(values)
         self._of_run = None
 
     def forget(self, learner: str) -> None:

@@ -110,7 +110,7 @@ def syncer_metrics(name: str, status: Status | None) -> Iterator[Metric]:
         "diloco_run_learners", "Learners by state.", (({"state": each}, counts[each]) for each in LEARNER_STATES)
     )
     logged = newest_logged(learners).items()
-    values = (({"name": metric}, math.nan if value is None else value) for metric, (_, value) in logged)
+    values = (({"name": metric}, math.nan if newest.value is None else newest.value) for metric, newest in logged)
     yield family("diloco_run_logged", "Newest value of session.log() from any learner.", values)
     present = [learner for learner in learners if learner.state != "left"]
     for spec in _LEARNER:

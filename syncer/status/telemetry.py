@@ -16,7 +16,8 @@ from ...common.log import Repeats
 from ...common.registry.registry import Registry
 from ...common.run.folder import RunFolder
 from ...common.run.history import HistoryRecorder
-from ...common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status, logged_fields
+from ...common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status
+from ...common.schema import to_builtins
 from ..guard import Guard
 from ..rejections import MEANINGS
 from .estimates import TimeLeft
@@ -119,7 +120,7 @@ class Telemetry:
         if self._exporters is not None:
             self._exporters.record_logged(learner, values)
         about = {"at": round(time.time(), 3), "learner": learner}
-        lines = [json.dumps(about | {"name": name, **value._asdict()}) for name, value in values.items()]
+        lines = [json.dumps(about | {"name": name, **to_builtins(value)}) for name, value in values.items()]
         file = RunFolder(folder).logged_file
         with suppress(OSError):  # there is no file yet, or the next line reports the failure
             if file.stat().st_size >= LOGGED_FILE_BYTES:
@@ -170,8 +171,9 @@ class Telemetry:
         if run.state == "running":
             run = replace(run, step=max(run.step or 0, self._published_step))
         learners = self._publish_learners(status, now - status.at)
+        published = replace(status, at=now, run=run, learners=learners)
+        self.registry.publish_document(published)  # first, since metrics without a document indicate an older syncer
         self.registry.publish_run(**{name: value for name, value in vars(run).items() if name != "warnings"})
-        published = Status(now, run, learners)
         warnings = current_warnings(published)
         overview = run_overview(
             published,
@@ -211,6 +213,8 @@ class Telemetry:
         joined_at, heard_at = (round(clock_began_at + (at or 0), 3) for at in (learner.joined_at, learner.heard_at))
         learner = replace(learner, joined_at=joined_at, heard_at=heard_at)
         row = vars(learner) | {name: round(getattr(learner, name) or 0, digits) for name, digits in SHORTENED.items()}
-        row |= logged_fields(row.pop("logged"))
+        logged = row.pop("logged")
+        row |= {f"logged:{name}": newest.value for name, newest in logged.items()}
+        row |= {f"logged_step:{name}": newest.step for name, newest in logged.items()}
         self.registry.publish_learner(last_seen_unix=heard_at, **row)
         return learner

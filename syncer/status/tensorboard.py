@@ -36,7 +36,8 @@ class TensorBoardExport:
         self._writer.write("run", 0, {})  # the evaluator writes events only if the folder exists
 
     def write_status(self, status: Status) -> None:
-        now, run, learners = status
+        now = status.at
+        run = status.run
         step = run.step or 0
         is_over = run.state in ("finished", "stopped")
         self._interval = 0.0 if is_over else (run.seconds or 0) / RESOLUTION
@@ -47,7 +48,7 @@ class TensorBoardExport:
         self._is_complete = is_over
         self._step = step
         self._due_at = now + max(MIN_SAMPLE_SECONDS, self._interval)
-        live = [learner for learner in learners if learner.state == "live"]
+        live = [learner for learner in status.learners if learner.state == "live"]
         scalars = {f"run/{name}": value for name in _RUN if (value := getattr(run, name)) is not None}
         if losses := [learner.loss for learner in live if learner.loss is not None]:
             scalars["loss/train"] = fmean(losses)
@@ -80,8 +81,8 @@ class TensorBoardExport:
         for subfolder, name in keys:
             if now - self._logged_at.get((subfolder, name), -math.inf) >= self._interval:
                 self._logged_at[subfolder, name] = now
-                step, value = self._logged.pop((subfolder, name))
-                events[subfolder, step][f"logged/{name}"] = value
+                logged = self._logged.pop((subfolder, name))
+                events[subfolder, logged.step][f"logged/{name}"] = logged.value
         for subfolder, step in sorted(events):
             self._writer.write(subfolder, step, events[subfolder, step])
 

@@ -81,7 +81,7 @@ class SavedStatus(Record, frozen=True, kw_only=True):
     """The measurements that outlast a syncer. See common/run/stored.py before you change a field."""
 
     sums: RunSums
-    logged: dict[str, Any]
+    logged: dict[str, LoggedValue]
     """The values from `session.log()`, as in summary.json. A learner that has left cannot repeat them."""
     outliers: SavedOutliers
     distinct_rows: SavedSamples
@@ -253,7 +253,7 @@ class StatusTracker:
                 self._warnings.record(each.kind, each.message)
         if repeated := run.warnings.get("rows_repeated"):
             advice.append(Advice("rows_repeated", "", repeated))
-        self.latest = _with_advice(Status(now, run, learners), advice)
+        self.latest = _with_advice(Status(now, run, learners, self.logged_values()), advice)
         return [] if run.is_over else self.announcer.due(advice, learners, real)
 
     def run_metrics(self, rounds: Rounds, state: str) -> RunMetrics:
@@ -288,9 +288,9 @@ class StatusTracker:
         )
         return dict(msgspec.to_builtins(saved, str_keys=True))
 
-    def logged_values(self) -> dict[str, Any]:
+    def logged_values(self) -> dict[str, LoggedValue]:
         """Return the newest value of each metric from `session.log()`."""
-        return self.logged.to_json()
+        return self.logged.of_run()
 
     def training_loss(self, rounds: Rounds, now: float) -> float | None:
         """Return the mean of the losses that learners have reported recently."""
@@ -299,14 +299,11 @@ class StatusTracker:
         return fmean(losses) if losses else None
 
     def summary(self, rounds: Rounds, state: str, missing_work: str) -> dict[str, Any]:
-        """Return the metrics of the run and of each learner for summary.json."""
+        """Return the last status, with a row for the forgotten learners, for summary.json."""
         learners = [replace(row, **self._findings(row.name)) for row in learner_rows(rounds)]
         run = replace(self.run_metrics(rounds, state), missing_work=missing_work)
-        return run.lasting() | {
-            "warnings": lasting_warnings(run, learners),
-            "learners": [learner.lasting() for learner in learners],
-            "logged": self.logged_values(),
-        }
+        run = replace(run, warnings=lasting_warnings(run, learners))
+        return Status(at=0.0, run=run, learners=learners, logged=self.logged_values()).lasting()
 
     def _hub_metrics(self, syncer: SyncerState, rounds: Rounds | None, real: float) -> dict[str, Any]:
         broker_error = syncer.broker_problem
@@ -474,4 +471,4 @@ def _with_advice(status: Status, advice: Sequence[Advice]) -> Status:
         elif kind in ("work_lost", "duplicate_batches", "zero_deltas"):
             wasted[learner] = message
     learners = [replace(row, lost_reason=wasted[row.name]) if row.name in wasted else row for row in status.learners]
-    return Status(status.at, run, learners)
+    return replace(status, run=run, learners=learners)

@@ -10,10 +10,38 @@ from typing import Any
 import redis
 import structlog
 from decoupled_diloco.common.registry.keys import RedisKeys
-from decoupled_diloco.common.registry.registry import Registry
+from decoupled_diloco.common.registry.registry import Registry, read_status
+from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics, Status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 
 KEYS = RedisKeys("run")
+STATUS = Status(
+    at=1_700_000_001.0,
+    run=RunMetrics(run="run", state="running", step=41, steps_total=600, tokens_merged=10**12),
+    learners=[
+        LearnerMetrics(name=name, heard_at=1_700_000_000.5, tokens_reported=2**40, host="house", loss=1.25)
+        for name in ("a", "b")
+    ],
+)
+
+
+def published(url: str, run: str = "run") -> Status:
+    """Return the run's status in Redis, or an empty one if there is none yet. It must be valid."""
+    stored = read_status(url, run)
+    assert not stored.notes
+    return stored.status or Status(0.0, RunMetrics(run=run, state="starting"))
+
+
+def learners_of(status: Status) -> dict[str, LearnerMetrics]:
+    return {row.name: row for row in status.learners}
+
+
+def write_status(client: Any, *learners: LearnerMetrics, at: float, **metrics: Any) -> None:
+    """Leave the status of the run `it` in Redis, as a syncer would whose last write was at the Unix time `at`."""
+    keys = RedisKeys("it")
+    run = RunMetrics(**{"run": "it", "state": "running", **metrics})
+    client.hset(keys.status, "json", Status(at, run, learners).encode())
+    client.hset(keys.metrics, "updated_at", f"{at:.3f}")
 
 
 def is_healthy(registry: Registry) -> bool:
@@ -46,6 +74,7 @@ class RegistryAndRedis:
             os.kill(self.store.pid, signal.SIGCONT)
 
     def publish_everything(self) -> None:
+        self.registry.publish_document(STATUS)
         self.registry.publish_run(state="running", step=41, steps_total=600, tokens_merged=10**12)
         for name in ("a", "b"):
             self.registry.publish_learner(name, 1_700_000_000.5, tokens_reported=2**40, host="house", loss=1.25)
@@ -60,6 +89,7 @@ class RegistryAndRedis:
         """All that the store holds, without what says when it was written or that it was lost."""
         seen: dict[str, Any] = {
             "term": self.client.get(KEYS.term),
+            "status": self.client.hgetall(KEYS.status),
             "learners": self.client.zrange(KEYS.learners, 0, -1),
             "fragments": self.client.zrange(KEYS.fragments, 0, -1, withscores=True),
         }

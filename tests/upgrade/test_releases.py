@@ -16,7 +16,9 @@ from decoupled_diloco.common.errors import Malformed, ProtocolMismatch
 from decoupled_diloco.common.net.frames import decode, encode, unpack_layout
 from decoupled_diloco.common.net.messages import PROTOCOL, Hello
 from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.metrics import Status
 from decoupled_diloco.common.run.stored import FORMAT
+from decoupled_diloco.monitor.read_status import read_summary
 from facts import assert_mentions
 from record_release import RELEASES, RUNS, kind_of
 from run import Process
@@ -86,6 +88,16 @@ def test_a_recorded_run_resumes_with_its_model_step_schedule_and_data(
     assert set(rows) == set(range(ROWS))
     assert len(rows) <= ROWS * (1 + lost_steps / STEPS)
     assert folder.summary()["state"] == "finished"
+
+
+@each_release
+def test_the_summary_of_a_release_is_read_with_its_values(release: Path, tmp_path: Path) -> None:
+    folder = unpack_run(release, "paused", tmp_path)
+    summary = folder.summary()
+    rewritten = Status.from_json(summary).lasting()
+    assert {"step", "learners", "logged"} <= summary.keys()
+    assert all(summary[name] == value for name, value in rewritten.items() if name in summary)
+    assert read_summary(folder).results()["steps"] == summary["step"]
 
 
 @each_release

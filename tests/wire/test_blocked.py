@@ -12,11 +12,12 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Delta, Hello, LearnerHeartbeat, Message, Notice, Seed
-from decoupled_diloco.common.registry.registry import read_status
+from decoupled_diloco.common.registry.client import connect
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.syncer.rounds import membership
 from decoupled_diloco.syncer.status import advice, rejections, tracker
 from learner_thread import TOKENS, LearnerThread, dropping, shorten_intervals, unchanged
+from registry_and_redis import KEYS, learners_of, published
 from syncer_run import SyncerRun, settings, syncer_run
 from transport import BrokerChild
 from waiting import wait_for
@@ -78,19 +79,21 @@ def test_one_of_three_with_invalid_deltas_blocks_a_quorum_of_three_and_is_named_
         faulty.alter = with_nan_scale
 
         def explained() -> Any:
-            status = read_status(redis.url, "run")
-            is_named = all(each in status["run"].get("blocked", "") for each in ("--quorum", "faulty", "scale"))
+            status = published(redis.url)
+            is_named = all(each in (status.run.blocked or "") for each in ("--quorum", "faulty", "scale"))
             return is_named and status
 
         status = wait_for(explained, "the run says that it is blocked")
-        assert status["run"]["waiting_for"] == "deltas"
-        assert "scale" in status["learners"]["faulty"]["rejected_reason"]
-        assert status["learners"]["faulty"]["rejected"] >= rejections.REPEATED
-        assert "scale" not in status["learners"]["a"]["rejected_reason"]
+        assert status.run.waiting_for == "deltas"
+        rows = learners_of(status)
+        assert "scale" in str(rows["faulty"].rejected_reason)
+        assert (rows["faulty"].rejected or 0) >= rejections.REPEATED
+        assert "scale" not in str(rows["a"].rejected_reason)
         faulty.wait_heard(Notice, lambda notice: is_rejection(notice) and "scale" in notice.message)
 
         def latest_event() -> str:
-            kinds = [event["kind"] for event in read_status(redis.url, "run")["events"]]
+            with connect(redis.url) as client:
+                kinds = [event["kind"] for _, event in client.xrange(KEYS.events)]
             return next((kind for kind in reversed(kinds) if kind in ("blocked", "unblocked")), "")
 
         wait_for(lambda: latest_event() == "blocked", "the block is an event")

@@ -11,11 +11,11 @@ import decoupled_diloco
 import pytest
 import torch
 from decoupled_diloco import DataOptions
-from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.read_status import RunSource
 from deployment import join_deployed
 from logged import logged
+from registry_and_redis import learners_of, published
 from syncer_run import syncer_run
 from torch import nn
 from waiting import wait_for
@@ -56,10 +56,11 @@ def test_a_mistyped_rate_is_clipped_and_named_in_redis_the_status_and_the_learne
 
         wait_for(is_reported, "the syncer and the learner log it", pause_seconds=0.02)
         assert [event["learner"] for event in events("outlier")] == ["wild", "wild"]
-        rows = read_status(redis.url, run.settings.run)["learners"]
-        assert [name for name, row in rows.items() if row["outlier_reason"]] == ["wild"]
-        assert rows["wild"]["weight_share"] < 0.01
-        assert rows["a"]["weight_share"] + rows["b"]["weight_share"] > 0.99
+        rows = learners_of(published(redis.url))
+        assert [name for name, row in rows.items() if row.outlier_reason] == ["wild"]
+        shares = {name: row.weight_share for name, row in rows.items() if row.weight_share is not None}
+        assert shares["wild"] < 0.01
+        assert shares["a"] + shares["b"] > 0.99
         sound = learners.sessions["a"]
         with sound.global_weights():
             assert 0 < float(learners.models["a"][0].detach().max()) < 1.5 * sound.local_steps
@@ -79,11 +80,11 @@ def test_sites_are_weighted_by_their_datasets_and_not_by_their_batches(tmp_path:
         }
         learners = Learners(stack, run.address, {"large": 1, "small": 1}, **sizes)
 
-        def shares() -> dict[str, float] | None:
+        def shares() -> dict[str, float | None] | None:
             learners.step(tokens={"small": 64})
-            status = read_status(redis.url, run.settings.run)
-            has_merged = (status["run"].get("merges") or 0) >= 20
-            return {name: row["weight_share"] for name, row in status["learners"].items()} if has_merged else None
+            status = published(redis.url)
+            has_merged = (status.run.merges or 0) >= 20
+            return {row.name: row.weight_share for row in status.learners} if has_merged else None
 
         found = wait_for(shares, "merges", pause_seconds=0.02)
         assert found == pytest.approx({"large": 0.9, "small": 0.1}, abs=0.05)

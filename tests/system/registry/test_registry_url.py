@@ -18,10 +18,10 @@ from decoupled_diloco.common.redaction import redact_url
 from decoupled_diloco.common.registry import client as redis_client
 from decoupled_diloco.common.registry import writer as registry_writer
 from decoupled_diloco.common.registry.client import check_redis, redis_advice
-from decoupled_diloco.common.registry.registry import Registry, list_runs, read_status
+from decoupled_diloco.common.registry.registry import Registry, list_runs
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from facts import assert_mentions, raises_with
-from registry_and_redis import RegistryAndRedis, is_healthy, logger_into
+from registry_and_redis import STATUS, RegistryAndRedis, is_healthy, logger_into, published
 from stores import TlsFront
 from waiting import wait_for
 
@@ -44,10 +44,11 @@ def test_user_password_and_database_come_from_the_url(guarded: EmbeddedRedis, us
     url = f"redis://{user}:{quote(SECRET, safe='')}@127.0.0.1:{guarded.port}"
     check_redis(url, "run")
     registry = Registry(f"{url}/3", "run", logger_into([]))
+    registry.publish_document(STATUS)
     registry.publish_run(step=1)
     registry.close()
-    assert read_status(f"{url}/3", "run")["run"]["step"] == 1
-    assert read_status(f"{url}?db=3", "run")["run"]["step"] == 1
+    assert published(f"{url}/3") == STATUS
+    assert published(f"{url}?db=3") == STATUS
     assert list_runs(f"{url}/0") == []
 
 
@@ -55,9 +56,9 @@ def test_a_socket_of_this_machine_is_an_address_too(tmp_path: Path) -> None:
     socket = tmp_path / "redis.sock"
     with EmbeddedRedis(tmp_path / "store", options=("--unixsocket", str(socket))):
         registry = Registry(f"unix://{socket}?db=3", "run", logger_into([]))
-        registry.publish_run(step=1)
+        registry.publish_document(STATUS)
         registry.close()
-        assert read_status(f"unix://{socket}?db=3", "run")["run"]["step"] == 1
+        assert published(f"unix://{socket}?db=3") == STATUS
 
 
 def test_a_password_file_holds_it_as_it_is(guarded: EmbeddedRedis, tmp_path: Path) -> None:
@@ -93,12 +94,12 @@ def test_a_password_file_that_is_away_while_the_store_is_ends_nothing(
         file.rename(away)
         store.stop()
         wait_for(lambda: lines, "the loss is told")
-        registry.publish_run(step=2)
+        registry.publish_document(STATUS)
         wait_for(lambda: refused, "the file is missed")
         store.start()
         away.rename(file)
         wait_for(lambda: list_runs(url) == ["run"], "the run appears again")
-        assert read_status(url, "run")["run"]["step"] == 2
+        assert published(url) == STATUS
         registry.close()
 
 
@@ -132,7 +133,7 @@ def test_tls_works_with_the_authority_and_fails_cleanly_without(full_pair: Regis
         url = f"rediss://localhost:{front.port}/0"
         trusted = f"{url}?ssl_ca_certs={quote(str(front.certificate))}"
         check_redis(trusted, "run")
-        assert read_status(trusted, "run")["term"] == 5
+        assert published(trusted) == STATUS
         with raises_with(SettingError, "certificate", url, "ssl_ca_certs"):
             check_redis(url, "run")
         with raises_with(SettingError, "ssl_ca_certs", "/nowhere.pem"):
@@ -217,6 +218,7 @@ def test_the_rights_that_the_page_names_are_enough(guarded: EmbeddedRedis) -> No
     url, lines = f"redis://clerk:p@127.0.0.1:{guarded.port}/5", list[dict[str, Any]]()
     check_redis(url, "run")
     registry = Registry(url, "run", logger_into(lines))
+    registry.publish_document(STATUS)
     registry.publish_run(step=1)
     registry.publish_learner("a", 1.0, loss=1.0)
     registry.forget_learner("b")
@@ -226,7 +228,7 @@ def test_the_rights_that_the_page_names_are_enough(guarded: EmbeddedRedis) -> No
     assert lines == []
     assert registry.stored_term() == 2
     assert list_runs(url) == ["run"]
-    assert read_status(url, "run")["learners"]["a"]["loss"] == 1
+    assert published(url) == STATUS
 
 
 @pytest.mark.parametrize(

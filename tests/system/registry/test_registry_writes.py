@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 import redis
 from decoupled_diloco.common.errors import PeerLost, SettingError
+from decoupled_diloco.common.registry.client import connect
 from decoupled_diloco.common.registry.keys import RedisKeys
 from decoupled_diloco.common.registry.registry import KEPT_EVENTS, Registry, list_runs, read_status
 from decoupled_diloco.common.registry.writer import STREAM_EVENTS
+from decoupled_diloco.common.run.metrics import LearnerMetrics
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
-from registry_and_redis import KEYS, RegistryAndRedis, is_healthy, logger_into
+from registry_and_redis import KEYS, STATUS, RegistryAndRedis, is_healthy, logger_into, published
 from waiting import wait_for
 
 
@@ -36,22 +39,13 @@ def test_everything_published_can_be_read_as_plain_text(full_pair: RegistryAndRe
 
 
 def test_what_a_monitor_reads_is_what_was_published(full_pair: RegistryAndRedis) -> None:
-    status = read_status(full_pair.store.url, "run")
-    assert status["run"]["step"] == 41
-    assert status["term"] == 5
-    assert status["learners"]["b"] == {
-        "last_seen": 1_700_000_000.5,
-        "tokens_reported": 2**40,
-        "host": "house",
-        "loss": 1.25,
-    }
-    assert list(status["fragments"]) == [0, 1, 2]
-    assert status["fragments"][1]["version"] == 8
-    assert status["events"][0]["kind"] == "joined"
+    stored = read_status(full_pair.store.url, "run")
+    assert (stored.status, stored.notes) == (STATUS, [])
+    assert stored.updated_at == pytest.approx(time.time(), abs=60)
     assert list_runs(full_pair.store.url) == ["run"]
     assert full_pair.registry.stored_term() == 5
     assert full_pair.registry.stored_versions() == {0: 7, 1: 8, 2: 9}
-    assert read_status(full_pair.store.url, "other")["learners"] == {}
+    assert read_status(full_pair.store.url, "other") == (None, None, [])
 
 
 def test_values_are_one_line_and_finite(pair: RegistryAndRedis) -> None:
@@ -60,9 +54,15 @@ def test_values_are_one_line_and_finite(pair: RegistryAndRedis) -> None:
     wait_for(lambda: pair.client.exists(KEYS.learner_metrics("a")), "the learner is written")
     row = pair.client.hgetall(KEYS.learner_metrics("a"))
     assert row == {"loss": "", "host": r"x\ny\x1b[2J", "step_seconds": "", "live": "1", "at": "x y"}
-    assert read_status(pair.store.url, "run")["learners"]["a"]["loss"] is None
     with pytest.raises(TypeError, match="not bytes"):
         pair.registry.publish_run(packed=b"\x00")
+
+
+@pytest.mark.parametrize(("host", "shown"), [("x\ny\x1b[2J", r"x\ny\x1b[2J"), ("\udcff", r"\xff")], ids=ascii)
+def test_values_in_the_document_are_read_as_one_line_and_finite(pair: RegistryAndRedis, host: str, shown: str) -> None:
+    pair.registry.publish_document(replace(STATUS, learners=[LearnerMetrics(name="a", loss=float("nan"), host=host)]))
+    (learner,) = wait_for(lambda: published(pair.store.url).learners, "the document is written")
+    assert learner == LearnerMetrics(name="a", loss=None, host=shown)
 
 
 @pytest.mark.parametrize("name", ["a*", "a:b", "a\nb", "", "A", "../a", "a" * 41])
@@ -140,6 +140,16 @@ def test_a_former_learner_is_rewritten_only_if_it_changes_or_vanishes(full_pair:
     wait_for(lambda: client.hget(key, "state") == "left", "the change is written")
 
 
+def test_the_document_is_rewritten_only_if_it_changes(full_pair: RegistryAndRedis) -> None:
+    client = full_pair.client
+    client.hset(KEYS.status, "json", "untouched")
+    full_pair.registry.publish_run(step=12345)
+    wait_for(lambda: client.hget(KEYS.metrics, "step") == "12345", "another write")
+    assert client.hget(KEYS.status, "json") == "untouched"
+    full_pair.registry.publish_document(replace(STATUS, at=2.0))
+    wait_for(lambda: read_status(full_pair.store.url, "run").status == replace(STATUS, at=2.0), "the change is written")
+
+
 def test_a_flushed_store_is_whole_again_and_one_warning_reports_it(full_pair: RegistryAndRedis) -> None:
     before = full_pair.seen()
     full_pair.client.flushall()
@@ -150,7 +160,9 @@ def test_a_flushed_store_is_whole_again_and_one_warning_reports_it(full_pair: Re
     assert "vanished" in line["reason"]
 
 
-@pytest.mark.parametrize("key", [KEYS.learners, KEYS.learner_metrics("b"), KEYS.fragments, KEYS.term, KEYS.events])
+@pytest.mark.parametrize(
+    "key", [KEYS.learners, KEYS.learner_metrics("b"), KEYS.fragments, KEYS.term, KEYS.events, KEYS.status]
+)
 def test_a_single_deleted_key_comes_back(full_pair: RegistryAndRedis, key: str) -> None:
     before = full_pair.seen()
     full_pair.client.delete(key)
@@ -251,7 +263,8 @@ def test_a_store_that_comes_late_is_filled(tmp_path: Path) -> None:
     with store:
         wait_for(lambda: list_runs(store.url) == ["run"], "the run appears")
         registry.close()
-        assert read_status(store.url, "run")["events"][0]["kind"] == "seeded"
+        with connect(store.url) as client:
+            assert client.xrange(KEYS.events)[0][1]["kind"] == "seeded"
 
 
 def test_close_writes_what_is_left_and_gives_up_on_a_store_that_is_frozen(full_pair: RegistryAndRedis) -> None:

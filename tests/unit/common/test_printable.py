@@ -9,6 +9,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -27,13 +28,14 @@ from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.launcher.final_report import show_summary
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
-from decoupled_diloco.monitor.read_status import RunSource, RunStatus, find_source, read_summary
+from decoupled_diloco.monitor.read_status import RunStatus, find_source, read_summary
 from decoupled_diloco.monitor.watch import line, open_display, progress_panel, table
 from diloco_lab.cli.commands import group as lab
 from hostile import ALL_AT_ONCE, HOSTILE, check_shown
 from hypothesis import given
 from hypothesis import strategies as st
 from logged import logged
+from registry_and_redis import write_status
 from rich.console import RenderableType
 from rich.text import Text
 
@@ -342,13 +344,13 @@ def hostile_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
     text = ALL_AT_ONCE.encode("utf-8", "replace")
     with EmbeddedRedis(tmp_path_factory.mktemp("store")) as store, redis.Redis.from_url(store.url) as client:
-        row = {"state": text, "steps_total": "10", "step": "5", "quorum_state": text, "model_hash": text, "run": text}
         for run in (b"it", text.replace(b":", b"")):
-            client.hset(b"dd:" + run + b":metrics", mapping=row)
-        client.hset("dd:it:warnings", mapping={"rows_differ": text, text: text})
-        client.zadd("dd:it:learners", {text: 1.0})
-        client.hset(b"dd:it:metrics:" + text, mapping={"state": text, "host": text, "device": text})
-        client.xadd("dd:it:events", {"kind": text, "at": "1"})
+            client.hset(b"dd:" + run + b":metrics", "state", text)
+        hostile = text.decode()
+        texts = dict.fromkeys(("state", "quorum_state", "model_hash", "run"), hostile)
+        learner = LearnerMetrics(name=hostile, state=hostile, host=hostile, device=hostile)
+        warnings = {"rows_differ": hostile, hostile: hostile}
+        write_status(client, learner, at=time.time(), step=5, steps_total=10, warnings=warnings, **texts)
         yield store.url
 
 
@@ -364,7 +366,7 @@ def test_hostile_text_in_redis_is_shown_printable(
 
 def test_hostile_text_in_redis_is_drawn_as_it_is(hostile_store: str) -> None:
     source = find_source("it", hostile_store)
-    assert isinstance(source, RunSource)
+    assert source.read().metrics.step == 5
     for draw in (progress_panel, table, line):
         check_shown(drawn(draw(source.read())))
 

@@ -169,7 +169,7 @@ def missing_tests(path: Path) -> Iterator[str]:
 def unknown_keys(path: Path) -> Iterator[str]:
     keys = RedisKeys("r")
     known = (keys.run, keys.learners, keys.fragments, keys.events, keys.term, keys.learner("n"), keys.fragment(0))
-    kinds = {key.split(":")[2] for key in (*known, keys.history, keys.metrics, keys.warnings)}
+    kinds = {key.split(":")[2] for key in (*known, keys.history, keys.metrics, keys.status, keys.warnings)}
     yield from set(re.findall(r"\bdd:[\w*$-]+:(\w+)", prose(path))) - kinds
 
 

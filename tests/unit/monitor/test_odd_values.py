@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import math
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -31,36 +33,46 @@ from searching import examples
 from waiting import wait_for
 
 KEYS = RedisKeys("it")
+RUN: dict[str, object] = {
+    "run": "it",
+    "state": "running",
+    "step": 5,
+    "steps_total": 10,
+    "quorum_state": "met",
+    "seconds": 3,
+    "tokens_reported": 100,
+    "tokens_merged": 90,
+    "bytes_up": 5,
+    "saved_at": 1.5,
+    "save_error": "",
+    "blocked": "",
+    "blocked_seconds": None,
+    "merges": 2,
+    "uptime": 1,
+    "started_at": 1.5,
+    "at": 1.5,
+    "warnings": {"rows_differ": "the rows differ"},
+    "logged": {"eval_loss": {"step": 5, "value": 2.5}},
+}
+LEARNER: dict[str, object] = {
+    "name": "a",
+    "state": "live",
+    "local_steps": 5,
+    "step_seconds": 0.1,
+    "loss": 2.5,
+    "pid": 1,
+    "host": "h",
+    "heard_at": 1.5,
+    "tokens_merged": 90,
+    "bytes_up": 5,
+    "inner_seconds": 1,
+    "rejected_reason": "",
+}
+DOCUMENT = RUN | {"learners": [LEARNER]}
 HASHES = {
-    KEYS.metrics: {
-        "run": "it",
-        "state": "running",
-        "step": "5",
-        "steps_total": "10",
-        "quorum_state": "met",
-        "seconds": "3",
-        "tokens_reported": "100",
-        "tokens_merged": "90",
-        "bytes_up": "5",
-        "saved_at": "1.5",
-        "save_error": "",
-        "blocked": "",
-        "blocked_seconds": "",
-        "merges": "2",
-        "uptime": "1",
-    },
-    KEYS.learner_metrics("a"): {
-        "state": "live",
-        "local_steps": "5",
-        "step_seconds": "0.1",
-        "loss": "2.5",
-        "pid": "1",
-        "host": "h",
-        "tokens_merged": "90",
-        "bytes_up": "5",
-        "inner_seconds": "1",
-        "rejected_reason": "",
-    },
+    KEYS.status: {"json": json.dumps(DOCUMENT)},
+    KEYS.metrics: {"state": "running", "step": "5", "started_at": "1.5", "updated_at": "1.5"},
+    KEYS.learner_metrics("a"): {"state": "live"},
     KEYS.warnings: {"rows_differ": "the rows differ"},
     KEYS.fragment(0): {"version": "3", "merged_at": "1.5"},
 }
@@ -86,6 +98,7 @@ VALUES = st.sampled_from(
         b"0x10",
         b" 5",
         b"1e308",
+        b"[" * 100_000,
     ]
 )
 PLACES = [(key, field) for key, row in HASHES.items() for field in (*row, "odd")]
@@ -145,10 +158,20 @@ def shown_by(*command: str) -> tuple[int, str]:
     return code, output.getvalue()
 
 
+def check_every_view(url: str) -> None:
+    code, output = shown_by("status", "--json", "--redis", url)
+    assert code == 0, output
+    console = PlainConsole(file=io.StringIO(), width=200)
+    now = find_source("it", url).read()
+    for draw in (table, line):
+        console.print(draw(now))
+    render_report(find_source("it", url))
+
+
 def test_what_a_run_writes_is_read_without_a_note(store: EmbeddedRedis) -> None:
     with redis.Redis.from_url(store.url) as client:
         fill(client)
-        assert read_status(store.url, "it")["notes"] == []
+        assert read_status(store.url, "it").notes == []
         assert shown_by("status", "it", "--redis", store.url)[0] == 0
 
 
@@ -170,30 +193,54 @@ def test_whatever_is_in_redis_is_shown_or_left_out_with_a_note(
             client.hset(key, field, value)
         for key, kind in types:
             put(client, key, kind)
-        code, output = shown_by("status", "--json", "--redis", store.url)
-        assert code == 0, output
-        console = PlainConsole(file=io.StringIO(), width=200)
-        now = find_source("it", store.url).read()
-        for draw in (table, line):
-            console.print(draw(now))
-        render_report(find_source("it", store.url))
-        notes = read_status(store.url, "it")["notes"]
+        check_every_view(store.url)
+        notes = read_status(store.url, "it").notes
         for key, kind in dict(types).items():
-            if kind != kind_of(key) and key in (KEYS.metrics, KEYS.learners, KEYS.events, KEYS.term, KEYS.fragment(0)):
+            if kind != kind_of(key) and key in (KEYS.metrics, KEYS.status):
                 assert any(f"redis-cli DEL {key})" in note for note in notes), (key, kind, notes)
         assert registry.stored_term() in (0, 7)
         assert set(registry.stored_versions()) <= {0}
 
 
-def test_a_value_of_ten_megabytes_is_cut_and_one_that_is_no_number_is_named(store: EmbeddedRedis) -> None:
+@pytest.mark.parametrize(
+    "value", [None, -1, 10**30, 10**400, 1e308, math.inf, math.nan, ALL_AT_ONCE, []], ids=lambda value: ascii(value)[:8]
+)
+def test_any_value_in_the_document_is_shown_or_named(store: EmbeddedRedis, value: object) -> None:
+    documents = [DOCUMENT | {name: value} for name in DOCUMENT]
+    documents += [RUN | {"learners": [LEARNER | {name: value}]} for name in LEARNER]
     with redis.Redis.from_url(store.url) as client:
         fill(client)
-        client.hset(KEYS.metrics, mapping={"state": "x" * 10_000_000, "step": "9" * 10_000_000, "seconds": "soon"})
+        for document in (*documents, value):
+            client.hset(KEYS.status, "json", json.dumps(document))
+            client.hset(KEYS.metrics, "updated_at", int(time.time()))
+            stored = read_status(store.url, "it")
+            assert stored.status or stored.notes
+            if stored.status:
+                check_every_view(store.url)
+
+
+@pytest.mark.parametrize(
+    ("changes", "facts"),
+    [
+        ({"state": "x" * 10_000_000}, ["merges 2"]),
+        ({"seconds": "soon"}, [KEYS.status, "seconds", "float"]),
+        ({"step": "9" * 10_000_000}, [KEYS.status, "step", "int"]),
+        ({"step": 10**400}, [KEYS.status, "step", "range"]),
+    ],
+    ids=["long text", "no number", "long text for a number", "huge number"],
+)
+def test_a_value_of_ten_megabytes_is_cut_and_one_that_is_no_number_is_named(
+    store: EmbeddedRedis, changes: dict[str, object], facts: list[str]
+) -> None:
+    with redis.Redis.from_url(store.url) as client:
+        fill(client)
+        client.hset(KEYS.status, "json", json.dumps(DOCUMENT | changes))
+        client.hset(KEYS.metrics, "updated_at", int(time.time()))
         code, output = shown_by("status", "it", "--redis", store.url)
         client.flushall()
     assert code == 0
     assert len(output) < 10_000
-    assert_mentions(output, KEYS.metrics, "seconds", "step", "number")
+    assert_mentions(output, *facts)
 
 
 @pytest.mark.parametrize("key", [KEYS.metrics, KEYS.events, KEYS.learners])

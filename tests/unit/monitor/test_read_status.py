@@ -26,11 +26,12 @@ from decoupled_diloco.monitor.read_status import HUNG, NOT_BEGUN, STALE, RunSour
 from decoupled_diloco.monitor.stop_run import locate
 from decoupled_diloco.monitor.watch import line, open_display, progress_panel, stopwatch_time, table
 from facts import assert_mentions, raises_with
+from registry_and_redis import write_status
 from rich.console import RenderableType
 
 
 def learner(name: str, **more: Any) -> LearnerMetrics:
-    row = {
+    row: dict[str, Any] = {
         "name": name,
         "local_steps": 50,
         "tokens_reported": 500,
@@ -42,13 +43,13 @@ def learner(name: str, **more: Any) -> LearnerMetrics:
         "bytes_down": 20,
         **more,
     }
-    return LearnerMetrics.read(row)
+    return LearnerMetrics(**row)
 
 
 def status(metrics: dict[str, Any] | None = None, **more: Any) -> RunStatus:
     """A run at step 5 of 10."""
-    row = {"run": "it", "state": "running", "step": 5, "steps_total": 10, **(metrics or {})}
-    return RunStatus(metrics=RunMetrics.read(row), **more)
+    row: dict[str, Any] = {"run": "it", "state": "running", "step": 5, "steps_total": 10, **(metrics or {})}
+    return RunStatus(metrics=RunMetrics(**row), **more)
 
 
 def test_goodput_counts_only_the_learners_that_were_asked_for() -> None:
@@ -355,18 +356,21 @@ def test_a_run_whose_syncer_was_started_by_itself_is_not_called_stopped(folder: 
     assert "--redis" in now.trouble
 
 
-def test_the_pace_after_a_resume_is_not_a_leap_from_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_pace_after_a_resume_is_not_a_leap_from_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rows: list[dict[str, Any]] = [{"state": "waiting", "step": 0, "steps_total": 1000}]
     for n in range(3):
         whole = {"tokens_reported": 1000 * (500 + n), "seconds": 1000.0 + 2 * n}
         rows.append({"state": "running", "step": 500 + n, "steps_total": 1000, **whole})
     rows[-1] |= {"max_time_seconds": 1200, "time_used_seconds": 1004}  # the limit comes before the last step
-    stored, clock = iter(rows), iter([0.0, 2.0, 4.0])
-    empty: dict[str, Any] = {"learners": {}, "fragments": {}, "events": [], "warnings": {}, "notes": []}
-    monkeypatch.setattr("decoupled_diloco.monitor.read_status.read_status", lambda *_: {"run": next(stored), **empty})
-    monkeypatch.setattr("decoupled_diloco.monitor.read_status.time.monotonic", lambda: next(clock))
-    source = RunSource("it", "redis://here", None)
-    assert [source.read().seconds_left for _ in rows] == [None, 1000.0, 998.0, 196.0]
+    clock = SimpleNamespace(monotonic=iter([0.0, 2.0, 4.0]).__next__)
+    monkeypatch.setattr("decoupled_diloco.syncer.status.estimates.time", clock)
+    seconds_left = []
+    with EmbeddedRedis(tmp_path) as store, redis.Redis.from_url(store.url) as client:
+        source = RunSource("it", store.url)
+        for row in rows:
+            write_status(client, at=time.time(), **row)
+            seconds_left.append(source.read().seconds_left)
+    assert seconds_left == [None, 1000.0, 998.0, 196.0]
 
 
 def test_a_run_whose_store_is_away_is_shown_as_it_was(folder: RunFolder) -> None:
@@ -424,18 +428,17 @@ def test_values_that_no_syncer_refreshes_are_marked_as_outdated(tmp_path: Path) 
     store.start()
     try:
         with redis.Redis.from_url(store.url) as client:
-            row = {"state": "running", "step": 5, "steps_total": 10, "seconds": 9, "updated_at": time.time() - 3600}
-            client.hset("dd:it:metrics", mapping={name: str(value) for name, value in row.items()})
+            write_status(client, at=time.time() - 3600, step=5, steps_total=10, seconds=9)
             source = find_source("it", store.url)
             for now in (source.read(), source.read()):
                 assert (now.metrics.state, now.metrics.step, now.seconds_left, now.faults) == ("unknown", 5, None, None)
                 assert_mentions(line(now), "unknown", "--redis")
 
-            client.hset("dd:it:metrics", "updated_at", str(time.time() - 3599))  # alive, but its clock is an hour slow
+            client.hset("dd:it:metrics", "updated_at", int(time.time() - 3598))  # alive, but its clock is an hour slow
             now = source.read()
             assert (now.metrics.state, now.trouble) == ("running", "")
 
-            client.hset("dd:it:metrics", "state", "finished")
+            write_status(client, at=time.time() - 3598, state="finished")
             now = find_source("it", store.url).read()
             assert (now.metrics.state, now.trouble) == ("finished", "")
     finally:
@@ -446,9 +449,9 @@ def test_a_dead_or_hung_syncer_is_never_shown_as_running(folder: RunFolder, monk
     with EmbeddedRedis(folder.path) as store, redis.Redis.from_url(store.url) as client:
 
         def write(at: float, heard_at: float) -> None:
-            client.hset("dd:it:metrics", mapping={"state": "running", "step": 5, "steps_total": 10, "updated_at": at})
-            client.hset("dd:it:metrics:a", "state", "live")
-            client.zadd("dd:it:learners", {"a": heard_at})
+            write_status(
+                client, LearnerMetrics(name="a", state="live", heard_at=heard_at), at=at, step=5, steps_total=10
+            )
 
         def read(source: RunSource, at: float) -> tuple[str, str]:
             with monkeypatch.context() as patch:
@@ -482,23 +485,20 @@ def test_a_dead_or_hung_syncer_is_never_shown_as_running(folder: RunFolder, monk
 def test_a_single_reading_has_the_current_pace_and_not_the_average_of_the_run(tmp_path: Path) -> None:
     with EmbeddedRedis(tmp_path) as store, redis.Redis.from_url(store.url) as client:
         run = {"step": 100, "steps_total": 200, "seconds": 1000, "tokens_reported": 5000, "typical_step_seconds": 2}
-        client.hset("dd:it:metrics", mapping={"state": "running", **run})
-        row = {"local_steps": 100, "tokens_reported": 5000, "step_seconds": 2}
-        client.hset("dd:it:metrics:a", mapping={"state": "live", **row})
-        client.zadd("dd:it:learners", {"a": time.time()})
+        row = learner("a", state="live", local_steps=100, tokens_reported=5000, step_seconds=2, heard_at=time.time())
+        write_status(client, row, at=time.time(), **run)
         now = find_source("it", store.url).read()
     assert (now.tokens_per_second, now.seconds_left) == (25, 200)
 
 
 def test_the_speed_of_a_run_is_the_sum_of_its_rows_even_if_the_token_count_jumps(tmp_path: Path) -> None:
     with EmbeddedRedis(tmp_path) as store, redis.Redis.from_url(store.url) as client:
-        for name, state in {"a": "live", "b": "live", "idle": "live", "left": "left", "stalled": "stalled"}.items():
-            row = {"local_steps": 10, "tokens_reported": 5000, "step_seconds": 20, "idle": int(name == "idle")}
-            client.hset(f"dd:it:metrics:{name}", mapping={"state": state, **row})
-            client.zadd("dd:it:learners", {name: time.time()})
+        states = {"a": "live", "b": "live", "idle": "live", "left": "left", "stalled": "stalled"}
+        work = {"local_steps": 10, "tokens_reported": 5000, "step_seconds": 20, "heard_at": time.time()}
+        rows = [learner(name, state=state, idle=name == "idle", **work) for name, state in states.items()]
         source = RunSource("it", store.url)
         for step in (10, 11):  # a slow step ends between two readings
-            client.hset("dd:it:metrics", mapping={"state": "running", "step": step, "tokens_reported": 1000 * step})
+            write_status(client, *rows, at=time.time(), step=step, tokens_reported=1000 * step)
             view = status_view(source.read(), [])
     assert [row["tokens_per_second"] for row in view["learners"]] == [25, 25, None, None, None]
     assert view["run"]["tokens_per_second"] == 50
@@ -520,7 +520,7 @@ def test_the_error_for_an_unknown_run_says_how_to_see_a_remote_one() -> None:
 
 def test_logged_metrics_are_shown_wherever_a_run_is_with_losses_first(folder: RunFolder) -> None:
     logged = {name: {"step": 7, "value": 0.25} for name in ("a", "b", "c", "eval_loss")}
-    odd = {"huge": {"step": 7, "value": 10**400}, "stepless": {"value": 1}, "list": []}
+    odd = {"nan": {"step": 7, "value": None}}
     (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": 7, "logged": logged | odd}))
     now, output = RunSource("it", "", folder).read(), io.StringIO()
     show_summary(now, PlainConsole(file=output, width=80))
@@ -528,4 +528,25 @@ def test_logged_metrics_are_shown_wherever_a_run_is_with_losses_first(folder: Ru
     assert drawn(progress_panel(now))[2].rstrip() == "eval_loss 0.25   a 0.25   b 0.25"
     for rows in (drawn(table(now)), output.getvalue().splitlines()):
         assert ["eval_loss", "0.25", "(step", "7)"] in [row.split() for row in rows]
-    assert now.results()["logged"] == logged | {"huge": {"step": 7, "value": None}}
+    assert now.results()["logged"] == logged | odd
+
+
+@pytest.mark.parametrize("value", [{"step": 7, "value": 10**400}, {"step": 10**400, "value": 1}, {"value": 1}, []])
+def test_an_invalid_logged_value_is_an_error_that_names_the_file(folder: RunFolder, value: object) -> None:
+    (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": 7, "logged": {"x": value}}))
+    with raises_with(SettingError, "summary.json", "logged"):
+        RunSource("it", "", folder).read()
+
+
+@pytest.mark.parametrize("follows_newer_syncer", [False, True])
+def test_the_status_of_an_older_syncer_is_explained_and_not_shown(tmp_path: Path, follows_newer_syncer: bool) -> None:
+    with EmbeddedRedis(tmp_path) as store, redis.Redis.from_url(store.url) as client:
+        source = RunSource("it", store.url)
+        if follows_newer_syncer:
+            write_status(client, at=time.time(), state="finished", step=10, steps_total=10, started_at=1.5)
+            assert source.read().metrics.state == "finished"
+        row = {"state": "running", "step": "15", "steps_total": "20", "started_at": "2.5"}
+        client.hset("dd:it:metrics", mapping=row)
+        for now in (source.read(), find_source("", store.url).read()):
+            assert now.metrics.state == "unknown"
+            assert_mentions(line(now), "no current status", "0.10.0", "HGETALL dd:it:run")

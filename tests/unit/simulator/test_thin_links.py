@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import Delta, Message, Update
-from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
+from decoupled_diloco.common.run.metrics import Status
 from decoupled_diloco.monitor.plan.request import Machine
 from decoupled_diloco.syncer.status.advice import advise
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
@@ -141,8 +141,8 @@ def test_the_summary_names_a_thin_uplink_after_all_learners_have_left(monkeypatc
 
     summary = links[0]._network.syncer.status.summary(run.rounds, "finished", "")
     assert summary is not None
-    learners = [LearnerMetrics.read(row) for row in summary["learners"]]
-    (lost,) = [advice for advice in advise(RunMetrics.read(summary), learners) if advice.kind == "work_lost"]
+    status = Status.from_json(summary)
+    (lost,) = [advice for advice in advise(status.run, status.learners) if advice.kind == "work_lost"]
     assert "its uplink needs" in lost.message
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.printable import NAMES
-from decoupled_diloco.common.run.metrics import LOST_CAUSES, TEXTS, LearnerMetrics, RunMetrics
+from decoupled_diloco.common.run.metrics import LOST_CAUSES, LearnerMetrics, RunMetrics, Status
 from decoupled_diloco.launcher.final_report import show_summary, show_warnings
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import RunStatus
@@ -112,7 +112,7 @@ def test_a_fifth_of_lost_work_is_harmful_whatever_its_causes() -> None:
 
 def test_the_final_summary_says_who_was_lost_and_when(capsys: pytest.CaptureFixture[str]) -> None:
     learners = [learner("far", state="lost", loss_step=630), learner("near", state="left", loss_step=900)]
-    stored = [LearnerMetrics.read(each.lasting()) for each in learners]
+    stored = Status.from_json(Status(0.0, RUN, learners).lasting()).learners
     show_summary(RunStatus(metrics=replace(RUN, state="finished"), learners=stored, faults=0), PlainConsole())
     assert "faults lost far at step 630" in [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
 
@@ -120,24 +120,28 @@ def test_the_final_summary_says_who_was_lost_and_when(capsys: pytest.CaptureFixt
 def test_the_final_summary_says_why_work_was_lost(capsys: pytest.CaptureFixture[str]) -> None:
     run = replace(RUN, state="finished", tokens_lost=300, tokens_lost_late=300)
     far = learner("far", state="left", merged_share=0.1, recent_merged_share=0.1, upload_seconds=80.0)
-    stored = RunMetrics.read(run.lasting()), [LearnerMetrics.read(far.lasting())]
-    status = RunStatus(metrics=stored[0], learners=stored[1])
+    stored = Status.from_json(Status(0.0, run, [far]).lasting())
+    status = RunStatus(metrics=stored.run, learners=stored.learners)
     show_summary(status, PlainConsole(), is_verbose=False)
     show_warnings(status, PlainConsole())
     output = " ".join(capsys.readouterr().out.split())
-    main_loss, work_lost = advise(*stored)
+    main_loss, work_lost = advise(stored.run, stored.learners)
     assert main_loss.message in output
     assert work_lost.message in output
     assert "--sync-every 100 " in work_lost.message
+
+
+def numeric_fields(metrics: RunMetrics | LearnerMetrics) -> list[str]:
+    return [field.name for field in fields(metrics) if not str(field.type).startswith("str")]
 
 
 @pytest.mark.parametrize("value", [None, 0, -1e308, 1e308, 1e-308])
 def test_no_number_in_a_status_breaks_the_advice(value: Any) -> None:
     run = replace(RUN, waiting_for="deltas", waiting_seconds=99.0, tokens_lost_late=500)
     row = learner("a", recent_merged_share=0.1, upload_seconds=80.0, downlink_rate=1)
-    for name in {field.name for field in fields(run)} - TEXTS:
+    for name in numeric_fields(run):
         assert advise(replace(run, **{name: value}), [row])
-    for name in {field.name for field in fields(row)} - TEXTS:
+    for name in numeric_fields(row):
         assert advise(run, [replace(row, **{name: value})])
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.common.config import SyncerConfig
 from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.metrics import Status
 from decoupled_diloco.common.run.stored import encode
 from decoupled_diloco.launcher.final_report import show_summary
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
@@ -78,7 +79,9 @@ class Fleet:
     def status(self) -> RunStatus:
         self.tracker.update(SyncerState("running", steps=100), self.rounds, self.driver.now, self.driver.now)
         assert self.tracker.latest is not None
-        return RunStatus(metrics=self.tracker.latest.run, learners=self.tracker.latest.learners)
+        status = Status.from_json(json.loads(self.tracker.latest.encode()))
+        assert status == self.tracker.latest
+        return RunStatus(metrics=status.run, learners=status.learners)
 
     def summary(self, place: Path) -> RunStatus:
         folder = RunFolder.create(place / "run", Setup(settings=self.rounds.settings, task=None))

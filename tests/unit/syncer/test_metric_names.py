@@ -27,11 +27,11 @@ def test_one_key_cannot_displace_the_metrics_of_another(key: str, honest: str, r
         send(learner, *(f"0/{learner}/{number}" for number in range(MAX_METRIC_NAMES)))
     records = history.update(1.0, run, rows())
     if restarts:
-        saved, table = table.to_json(), LoggedMetrics()
+        saved, table = table.of_run(), LoggedMetrics()
         table.restore(saved)
     assert send(honest, "eval_loss", "lr") == {"eval_loss", "lr"}
     records += history.update(10.0, run, rows())
     status = newest_logged(rows())
-    for shown in (table.to_json(), status, history_view(records, status)["logged"]):
+    for shown in (table.of_run(), status, history_view(records, status)["logged"]):
         assert {"eval_loss", "lr"} <= set(shown)
         assert len(shown) <= MAX_METRIC_NAMES

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.errors import SaveFailed
 from decoupled_diloco.common.net.messages import DeltaRequest, Goodbye, Hello, SyncerHeartbeat
-from decoupled_diloco.common.registry.registry import list_runs, read_status
+from decoupled_diloco.common.registry.registry import list_runs
 from decoupled_diloco.common.run.evaluation import Evaluation
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.stop_run import stop_run
@@ -22,6 +22,7 @@ from decoupled_diloco.syncer.storage import stall
 from decoupled_diloco.syncer.storage.catalog import kept_models
 from learner_thread import LearnerThread
 from logged import logged
+from registry_and_redis import published
 from syncer_run import SyncerRun, syncer_run
 from waiting import wait_for
 
@@ -208,7 +209,7 @@ def test_the_store_says_of_a_syncer_that_was_stopped_and_has_ended_that_it_is_st
                 run.learner("a", merges=0).wait_joined()
             wait_for(lambda: "run" in list_runs(store.url), "the store knows the run")
             run.stop()
-        assert read_status(store.url, "run")["run"]["state"] == "stopped"
+        assert published(store.url).run.state == "stopped"
     finally:
         store.stop()
 

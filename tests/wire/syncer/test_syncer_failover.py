@@ -14,7 +14,7 @@ import pytest
 from decoupled_diloco.common.data.job import Job
 from decoupled_diloco.common.errors import LogDamaged, SettingError, Superseded
 from decoupled_diloco.common.net.messages import LearnerHeartbeat, SyncerHeartbeat
-from decoupled_diloco.common.registry.registry import read_status
+from decoupled_diloco.common.registry.client import connect
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.launcher.preflight import prepare
@@ -24,8 +24,20 @@ from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.lease import process_name
 from decoupled_diloco.syncer.storage.log import Log, entry_key
 from logged import logged
+from registry_and_redis import KEYS
 from syncer_run import SyncerRun, listen_until, reports_a_merge, syncer_run
 from waiting import wait_for
+
+
+def redis_content(url: str) -> dict[str, object]:
+    with connect(url) as client:
+        readers = {
+            "hash": client.hgetall,
+            "string": client.get,
+            "stream": client.xrange,
+            "zset": partial(client.zrange, start=0, end=-1, withscores=True),
+        }
+        return {key: readers[client.type(key)](key) for key in client.keys(KEYS.all)}
 
 
 @contextmanager
@@ -59,7 +71,8 @@ def test_a_stopped_leader_hands_over_and_redis_follows(tmp_path: Path) -> None:
         run.stop()
         heartbeat = learner.wait_heard(SyncerHeartbeat, lambda heartbeat: heartbeat.term == 2)
         assert (heartbeat.versions, heartbeat.steps) == (run.versions, 777)
-        wait_for(lambda: read_status(redis.url, run.settings.run)["term"] == 2, "Redis has the new leader")
+        with connect(redis.url) as client:
+            wait_for(lambda: client.get(KEYS.term) == "2", "Redis has the new leader")
         status = RunSource(run.settings.run, redis.url).read()
         assert process_name() in status.leader
         assert [(row.name, row.tokens_merged) for row in status.learners] == [
@@ -112,14 +125,14 @@ def test_an_outdated_copy_of_the_storage_is_refused(
             learner.kill()
         else:
             listen_until(monkeypatch, partial(reports_a_merge, witness))
-        before = read_status(redis.url, run.settings.run)
+        before = redis_content(redis.url)
         copy = SyncerRun(tmp_path / "copy", run.port, run.settings, redis.url if witness == "Redis" else None)
         copy.start()
         wait_for(lambda: copy.failure or copy.syncer.core, "the syncer decides")
         copy.stop()
         with pytest.raises(SettingError, match=f"{witness}.*--storage"):
             raise copy.failure[0]
-        assert read_status(redis.url, run.settings.run) == before
+        assert redis_content(redis.url) == before
 
 
 def test_a_torn_entry_is_refused_and_the_documented_rollback_works(tmp_path: Path) -> None:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import decoupled_diloco
 import pytest
 import torch
-from decoupled_diloco.common.registry.registry import read_status
+from decoupled_diloco.common.run.metrics import LearnerMetrics
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from logged import logged
+from registry_and_redis import learners_of, published
 from syncer_run import syncer_run
 from torch import nn
 from waiting import wait_for
@@ -36,10 +36,10 @@ def test_a_learner_is_reported_once_if_no_fragment_changes(
                 optimizer.step()
                 session.step(tokens=4)
 
-            def status() -> dict[str, Any]:
-                return dict(read_status(redis.url, run.settings.run)["learners"].get("me", {}))
+            def status() -> LearnerMetrics:
+                return learners_of(published(redis.url)).get("me", LearnerMetrics(name="me"))
 
             steps = session.local_steps
-            wait_for(lambda: int(status().get("local_steps", 0)) >= steps, "the status is current")
-            assert bool(status().get("zero_deltas")) == bool(warned)
+            wait_for(lambda: (status().local_steps or 0) >= steps, "the status is current")
+            assert bool(status().zero_deltas) == bool(warned)
         assert [event["learner"] for event in events("zero_deltas")] == warned
