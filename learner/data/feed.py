@@ -398,7 +398,7 @@ class Feed:
         run_corpus = reader.open()
         if shards is not None:
             streams.check_same_shards(source.corpus, run_corpus)
-        if not run_corpus.shard_rows:  # only endless shards have this length, and they skip by `Corpus.skipped_rows`
+        if not run_corpus.shard_rows:  # it is set only for endless shards, which skip by `Corpus.skipped_rows`
             reader.start(skipped_steps * batches_per_step * source.items_per_batch * source.corpus.item_rows)
 
         read_epoch = partial(streams.read_epoch, reader, original, reads_rows=source.reads_rows)

@@ -30,7 +30,7 @@ Status = Literal["ok", "warn", "fail", "skip"]
 UNLIMITED = 1e18
 """A rate, in bytes per second, that stands for a link without a limit."""
 NEGLIGIBLE_STEPS = 0.5
-"""A delay, in global steps. In a run that does not call distant learners early (--max-lead 0), a link with at least
+"""A delay, in global steps. In a run that does not ask distant learners early (--max-lead 0), a link with at least
 this delay gets a warning, because its deltas would arrive too late."""
 
 

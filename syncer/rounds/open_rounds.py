@@ -7,13 +7,13 @@ A round that has a quorum of answers, and a delta among them, closes once it is 
 ended. It is complete when everyone that it waits for has answered. Both depend on the kind of round:
 
     kind of round                    waits for                                     grace window
-    ordinary                         those that it asks, unless optional           equation 3 (grace.py)
+    ordinary                         those that it asks, unless optional           equation 3 (grace.py), or until due
     first after an outage            also stalled and slow ones, for a while       about a sync interval
     its fragment's last (`drains`)   also lost ones that may return with work      --grace-seconds
 
-Any other round starts a new *attempt* after a timeout: it drops its deltas, and requests them again. It *gives up* only
-if the syncer is stopping, or if training has ended. Held deltas then count toward the quorum, and if that still leaves
-no quorum or no delta, the round is abandoned without a merge. `settle` makes all of these decisions.
+A round without such a quorum starts a new *attempt* after a timeout: it drops its deltas, and requests them again. It
+*gives up* only if the syncer is stopping, or if training has ended. Held deltas then count toward the quorum, and if
+that still leaves no quorum or no delta, the round is abandoned without a merge. `settle` makes all of these decisions.
 """
 
 from __future__ import annotations
@@ -299,7 +299,7 @@ class OpenRounds:
         # The window starts once deltas can arrive, but the limit already counts once the round has begun.
         latest = max(now, round_.begins_at) + limit
         closes_at = min(max(now, first_due_at) + grace, latest)
-        # Not after training: the idle pacer then answers at once, and would beat learners that are in their last step.
+        # After training, an idle learner answers at once, so the round must still wait for those in their last step.
         merges_at_quorum = not limit and self._ending.state == "running"
         is_published_method = not self._clock.settings.max_lead  # which has only equation 3
         if merges_at_quorum or is_published_method:
