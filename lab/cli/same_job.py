@@ -108,7 +108,7 @@ def fast_steps(seeds: tuple[int, ...], out: Path) -> None:
 
 
 @click.command()
-@_seeds_option(11, 12, 13)
+@_seeds_option(31, 32, 33)
 @_out_option
 def pretraining(seeds: tuple[int, ...], out: Path) -> None:
     """Measure what 2, 4 and 8 learners are worth on a tuned pretraining job.
@@ -117,7 +117,7 @@ def pretraining(seeds: tuple[int, ...], out: Path) -> None:
     rows of one learner. This takes about half an hour per seed on one core. Results are appended to
     OUT/pretraining.jsonl, so the same command resumes after an interruption. The plot is saved beside that file.
 
-    Example: diloco-lab pretraining --seed 11
+    Example: diloco-lab pretraining --seed 31
     """
     from ..experiments.plots import save
     from ..experiments.pretraining import figure, table, trials

@@ -59,7 +59,7 @@ def test_the_speedup_is_relative_to_the_best_control_and_is_not_extrapolated(los
 
 
 def test_the_command_rebuilds_the_published_table(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    assert set(trials((11, 12, 13))) <= read_results(PUBLISHED).keys()
+    assert set(trials((31, 32, 33))) <= read_results(PUBLISHED).keys()
     (tmp_path / PUBLISHED.name).write_bytes(PUBLISHED.read_bytes())
     assert run_command(["pretraining", "--out", str(tmp_path)]) == 0
     table = capfd.readouterr().out
@@ -70,6 +70,6 @@ def test_the_command_rebuilds_the_published_table(tmp_path: Path, capfd: pytest.
 
 def test_the_readme_quotes_the_gap_of_eight_learners() -> None:
     published = read_results(PUBLISHED)
-    results = {trial: published[trial] for trial in trials((11, 12, 13))}
+    results = {trial: published[trial] for trial in trials((31, 32, 33))}
     gaps = [max(row.excess for row in summarize(results, name) if row.method == "default") for name in OPTIMIZERS]
     assert f"{min(gaps):.0%} to {max(gaps):.0%}" in (ROOT / "README.md").read_text("utf-8")
