@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import defaultdict
 from functools import cache
 from pathlib import Path
 from statistics import fmean, median
@@ -19,7 +20,7 @@ from diloco_lab.experiments.same_job import read_results
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PAGES = [(DOCS / "method" / name).read_text(encoding="utf-8") for name in ("results.md", "departures.md")]
-NOT_SUITES = {"same-job", "fine-tuning", "soak", "without-accumulation", "scaling", "race-check"}
+NOT_SUITES = {"same-job", "fine-tuning", "soak", "without-accumulation", "scaling", "race-check", "weight-decay"}
 NOT_SUITES |= {"race", "torchft", "performance", "pretraining", "thin-uplink", "fast-steps", "fast-steps-0.9.0"}
 PUBLISHED = sorted({path.stem for path in (DOCS / "results").glob("*.jsonl")} - NOT_SUITES)
 SECTIONS = [section for page in PAGES for section in page.split("\n## ") if "diloco-lab compare --suite " in section]
@@ -104,6 +105,25 @@ def test_the_fast_steps_table_is_that_of_its_rows() -> None:
     current, earlier = (read_results(DOCS / "results" / f"fast-steps{suffix}.jsonl") for suffix in ("", "-0.9.0"))
     assert set(current) == set(fast_steps.trials([21, 22, 23]))
     assert fast_steps.table(current, earlier) in PAGES[0]
+
+
+def test_the_effect_of_weight_decay_is_that_of_its_rows() -> None:
+    losses: defaultdict[tuple[str, int, str], dict[int, float]] = defaultdict(dict)
+    for row in map(json.loads, (DOCS / "results" / "weight-decay.jsonl").read_text(encoding="utf-8").splitlines()):
+        job = row["job"] + (f", rate {row['lr']}" if "lr" in row else "")
+        job += f", round trip of {row['round_trip_steps']} steps" if "round_trip_steps" in row else ""
+        is_tuning_seed = row["seed"] == 5
+        if not is_tuning_seed and row["method"] != "real processes":
+            losses[job, row["learners"], row.get("decay", "")][row["seed"]] = row["loss"]
+    page = (DOCS / "method" / "merge.md").read_text(encoding="utf-8")
+    table = re.findall(r"^\| (pretraining[^|]*) \| (\d+) \| (\d+) \| (\S+) \| (\S+) \|$", page, re.MULTILINE)
+    assert table
+    for job, learners, seeds, *quoted in table:
+        alone = losses[job.partition(", round trip")[0], 1, ""]
+        for decay, excess in zip(("merged", "separate"), quoted, strict=True):
+            run = losses[job, int(learners), decay]
+            assert len(run) == int(seeds)
+            assert excess == f"{fmean(run.values()) / fmean(alone[seed] for seed in run) - 1:+.1%}", (job, decay)
 
 
 def test_high_momentum_was_worse_as_the_advice_says() -> None:
